@@ -46,8 +46,11 @@ pub async fn migrate(database: &DatabaseArgs, args: &MigrateArgs) -> Result<()> 
         None => own,
     });
     let logs = Logs::open(&tenant).await?;
-    let (mut listing, mut moved, mut failed) = (LogListing::new(logs.clone()), 0, HashSet::new());
-    let (of_token, name) = (&tenant.client.hello().tenant, tenant.stored_name());
+    let mut listing = LogListing::new(logs.clone());
+    let mut moved = 0;
+    let mut failed = HashSet::new();
+    let of_token = &tenant.client.hello().tenant;
+    let name = tenant.stored_name();
     ensure!(
         of_token == name || args.no_tenants,
         "the token belongs to the tenant {of_token}: pass --tenant, or else --no-tenants"
@@ -135,7 +138,8 @@ async fn open(args: &DatabaseArgs, intent: Intent) -> Result<Database> {
 }
 
 async fn list(scope: &Scope, user: Option<&str>) -> Result<()> {
-    let (user, mut after) = (user.map(|name| scope.user(name)), None);
+    let user = user.map(|name| scope.user(name));
+    let mut after = None;
     loop {
         let page = Page { limit: PAGE, is_ascending: true, after };
         let (rows, has_more) = scope

@@ -159,7 +159,8 @@ pub fn without_addresses(text: &str) -> String {
             || host.rsplit_once(':').is_some_and(has_port)
     };
     let is_separator = |character: char| !character.is_ascii_alphanumeric() && !".:/-_@[]".contains(character);
-    let (mut cleaned, mut is_escaped) = (String::new(), false);
+    let mut cleaned = String::new();
+    let mut is_escaped = false;
     for piece in text.split_inclusive(is_separator) {
         let escape_bytes = if piece.starts_with('u') { 5 } else { 1 };
         let word = if is_escaped { piece.get(escape_bytes..).unwrap_or_default() } else { piece };

@@ -92,7 +92,8 @@ fn main() -> ExitCode {
 #[tokio::main]
 async fn serve(args: &Args) -> anyhow::Result<()> {
     kvkeep_help::log_to_stderr("kvkeep-gateway");
-    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
     let tenants = Tenants::open(args)?;
     let monitors = match &args.metrics_listen {
         Some(listen) => Some((Port::for_monitors(listen).await?, meters::install(&args.limits)?)),
@@ -108,7 +109,8 @@ async fn serve(args: &Args) -> anyhow::Result<()> {
     tracing::info!(engine = %engine.address(), kvkeep = %tenants.own().client.config().public_endpoint(), "starting");
     let monitor = Monitor::new(engine.clone(), database.clone(), tenants.own().client.clone());
     let gateway = Arc::new(Gateway::new(args, engine, cache, database));
-    let (admission, stopping) = (Admission::new(tenants, args), CancellationToken::new());
+    let admission = Admission::new(tenants, args);
+    let stopping = CancellationToken::new();
     if let Some((port, recorder)) = monitors {
         tracing::info!("metrics are at {}/metrics", port.url()?);
         tokio::spawn(port.serve(monitor.probes_and_metrics(recorder, Arc::clone(&admission.memory)), stopping.clone()));

@@ -160,7 +160,9 @@ mod tests {
 
     #[test]
     fn a_tenant_at_its_limit_leaves_the_rest_to_others() {
-        let (all, greedy, other) = (Budget::new(100), Budget::new(75), Budget::new(75));
+        let all = Budget::new(100);
+        let greedy = Budget::new(75);
+        let other = Budget::new(75);
         let first = Reservation::new(&all, &greedy);
         first.grow(70).unwrap();
         assert!(first.grow(10).is_err());

@@ -53,7 +53,8 @@ impl TokenCounts {
             self.cached = self.cached.saturating_add(one.cached);
             self.generated = self.generated.saturating_add(one.generated);
         }
-        let (usage, timings) = (reply.get("usage").unwrap_or(&reply["message"]["usage"]), &reply["timings"]);
+        let usage = reply.get("usage").unwrap_or(&reply["message"]["usage"]);
+        let timings = &reply["timings"];
         if usage.is_null() && timings.is_null() {
             return;
         }
@@ -87,7 +88,8 @@ impl Drop for Tally {
             return;
         }
         let counts = [self.counts.cached, self.counts.computed(), self.counts.generated];
-        let (tenant, mut outcome) = (self.report.tenant.get().cloned().unwrap_or_default(), self.report.outcome.lock());
+        let tenant = self.report.tenant.get().cloned().unwrap_or_default();
+        let mut outcome = self.report.outcome.lock();
         for ((sum, count), name) in outcome.tokens.get_or_insert_default().iter_mut().zip(counts).zip(meters::TOKENS) {
             *sum = sum.saturating_add(count);
             metrics::counter!(name, "tenant" => tenant.clone()).increment(count);

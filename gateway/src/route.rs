@@ -73,7 +73,8 @@ impl Route {
         let decoded = percent_decode_str(path).decode_utf8_lossy();
         let segments: Vec<_> = decoded.split('/').filter(|segment| !segment.is_empty()).collect();
         let rest = segments.strip_prefix(&["v1"]).unwrap_or(&segments);
-        let (short, is_read) = (rest.join("/"), matches!(*method, Method::GET | Method::HEAD));
+        let short = rest.join("/");
+        let is_read = matches!(*method, Method::GET | Method::HEAD);
         let plain = |kind, name| Self { kind, name, path: format!("/{}", segments.join("/")) };
         let named = |names: &[&'static str]| names.iter().copied().find(|name| *name == short);
 

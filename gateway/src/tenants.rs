@@ -48,7 +48,8 @@ impl Tenant {
 
     /// The server accepts this from an administrator, and from that tenant.
     pub fn acting_for(&self, name: &str) -> kvkeep_client::Result<Self> {
-        let (name, instance) = (Some(name.to_owned()), ClientConfig::default().instance);
+        let name = Some(name.to_owned());
+        let instance = ClientConfig::default().instance;
         let client = Client::lazy(ClientConfig { tenant: name.clone(), instance, ..self.client.config().clone() })?;
         Ok(Self { name, client, memory: Arc::clone(&self.memory) })
     }

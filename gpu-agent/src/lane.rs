@@ -42,7 +42,8 @@ impl Lane {
     pub(crate) unsafe fn submit(&self, entered: &Entered, strided: &[StridedRun], runs: Vec<CopyRun>) -> Result<u64> {
         // SAFETY: the caller promises it.
         let rows = unsafe { self.submit_strided(entered, strided) }?;
-        let (mut single, mut rest) = (Vec::new(), &rows[..]);
+        let mut single = Vec::new();
+        let mut rest = &rows[..];
         let mut small = 0;
         while !rest.is_empty() {
             let sums = rest.iter().scan(0, |sum, run| {
@@ -150,7 +151,8 @@ fn count_small(runs: &[CopyRun]) -> u64 {
 fn batches(runs: &[CopyRun]) -> Vec<&[CopyRun]> {
     // The start and the end of each range that the current batch uses.
     let mut used = BTreeMap::<u64, u64>::new();
-    let (mut batches, mut first) = (Vec::new(), 0);
+    let mut batches = Vec::new();
+    let mut first = 0;
     for (n, run) in runs.iter().enumerate() {
         let ranges = [run.to, run.from].map(|start| (start, start + run.bytes as u64));
         let is_used = |(start, end): (u64, u64)| used.range(..end).next_back().is_some_and(|(_, last)| *last > start);

@@ -65,7 +65,8 @@ mod tests {
 
     /// `layers`: the place and the row size of each.
     fn runs_of(direction: Direction, blocks: &[usize], layers: &[(usize, usize)], gap: usize) -> Vec<CopyRun> {
-        let (mut runs, mut host) = (Vec::new(), 0);
+        let mut runs = Vec::new();
+        let mut host = 0;
         for block in blocks {
             for &(place, bytes) in layers {
                 let device = DEVICE + place * 100 + block * bytes;
@@ -97,7 +98,8 @@ mod tests {
         let mut rng = StdRng::seed_from_u64(crate::seeds::seed_or(1));
         for _ in 0..500 {
             let direction = if rng.random() { Direction::Load } else { Direction::Save };
-            let (count, largest) = (rng.random_range(4..20), rng.random_range(2..5));
+            let count = rng.random_range(4..20);
+            let largest = rng.random_range(2..5);
             let mut layers: Vec<_> = (0..count).map(|place| (place, rng.random_range(2..=largest))).collect();
             let mut blocks: Vec<_> = (0..16).collect();
             layers.shuffle(&mut rng);

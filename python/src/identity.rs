@@ -42,7 +42,8 @@ pub(crate) fn _choose_namespace(
     update_weights: bool,
     timeout: f64,
 ) -> PyResult<Choice> {
-    let (timeout, exception) = (seconds(timeout)?, OnceLock::<PyErr>::new());
+    let timeout = seconds(timeout)?;
+    let exception = OnceLock::<PyErr>::new();
     // The choice runs on the caller's thread, which may therefore take the GIL.
     let former_id = || -> kvkeep_client::Result<Option<String>> {
         Python::attach(|py| former_id.call0(py)?.extract::<Option<String>>(py)).map_err(|error| {

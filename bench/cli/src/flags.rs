@@ -18,7 +18,8 @@ pub fn seconds(text: &str) -> Result<u64, String> {
 }
 
 fn whole(text: &str, unit: Duration, name: &str) -> Result<u64, String> {
-    let (nanos, unit) = (duration(text, Some(unit))?.as_nanos(), unit.as_nanos());
+    let nanos = duration(text, Some(unit))?.as_nanos();
+    let unit = unit.as_nanos();
     let count = u64::try_from(nanos / unit).ok().filter(|_| nanos.is_multiple_of(unit));
     count.ok_or_else(|| format!("use a whole number of {name}"))
 }

@@ -94,7 +94,9 @@ pub async fn command(command: IdleCommand) -> anyhow::Result<bool> {
          list_interval_ms = 30000\nrequests_per_s = 100000\nmax_writes = 32\nmax_active_sessions = {}\n",
         command.active
     );
-    let (mut node, mut results, mut created) = (command.node.start("idle", &settings).await?, Vec::new(), 0);
+    let mut node = command.node.start("idle", &settings).await?;
+    let mut results = Vec::new();
+    let mut created = 0;
     let quota = Some(CACHE_BYTES.max(command.active * CACHE_BYTES / 10_000));
     IdleNode::of(&node).await?.namespace.client().admin().set_quota("default", None, quota, &Call::default()).await?;
     for &sessions in &command.sessions {
@@ -154,7 +156,9 @@ impl IdleNode {
         let create = |number: u64| {
             let namespace = self.namespace.clone();
             async move {
-                let (id, blocks, call) = (number.to_string(), number * BLOCKS..(number + 1) * BLOCKS, Call::default());
+                let id = number.to_string();
+                let blocks = number * BLOCKS..(number + 1) * BLOCKS;
+                let call = Call::default();
                 let open = OpenSession { durability: Some(Durability::Durable), ..OpenSession::default() };
                 ensure!(namespace.sessions().open(&id, &open, &call).await?.1, "session {id} existed");
                 put_prefix(&namespace, blocks.clone(), BLOCK_BYTES, Durability::Cached).await?;
@@ -162,8 +166,9 @@ impl IdleNode {
                 Ok(namespace.sessions().append(&id, &append, &call).await.map(drop)?)
             }
         };
-        let (mut progress, began, before) =
-            (Progress::new("sessions", Some(numbers.end)), Instant::now(), self.status().await?);
+        let mut progress = Progress::new("sessions", Some(numbers.end));
+        let began = Instant::now();
+        let before = self.status().await?;
         for first in numbers.clone().step_by(BATCH as usize) {
             stream::iter(first..numbers.end.min(first + BATCH))
                 .map(create)
@@ -204,7 +209,8 @@ impl IdleNode {
                 break;
             }
         }
-        let (mut last, mut memory) = (first.clone(), Vec::new());
+        let mut last = first.clone();
+        let mut memory = Vec::new();
         for _ in 0..IDLE_ROUNDS {
             last = self.next_round().await?;
             memory.push(private_bytes(self.pid).context("the node has ended")? as f64 / f64::from(1 << 20));
@@ -216,11 +222,15 @@ impl IdleNode {
 
     /// Brings back random ones of the first sessions, one at a time: the record first, and then the blocks.
     async fn bring_back(&self, idle: u64, sample: u64, result: &mut SizeResult) -> anyhow::Result<()> {
-        let (sessions, call, mut dice) = (self.namespace.sessions(), Call::default(), StdRng::seed_from_u64(idle));
-        let (mut times, mut requests) = (Latencies::default(), Vec::new());
+        let sessions = self.namespace.sessions();
+        let call = Call::default();
+        let mut dice = StdRng::seed_from_u64(idle);
+        let mut times = Latencies::default();
+        let mut requests = Vec::new();
         for count in 0..sample {
             let number = dice.random_range(0..idle);
-            let (id, blocks) = (number.to_string(), number * BLOCKS..(number + 1) * BLOCKS);
+            let id = number.to_string();
+            let blocks = number * BLOCKS..(number + 1) * BLOCKS;
             // The status looks at all active sessions, so only some requests are counted.
             let before = if count.is_multiple_of(10) { Some(self.status().await?.requests) } else { None };
             let began = Instant::now();

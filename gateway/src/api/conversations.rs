@@ -14,7 +14,8 @@ use crate::item::Item;
 use crate::store::{Change, Continues, ConversationHead, EndUsers, Opening};
 
 pub async fn create(State(gateway): State<Arc<Gateway>>, mut caller: Caller) -> Result<Response> {
-    let (mut body, id) = (caller.take_body(), gateway.store.new_id());
+    let mut body = caller.take_body();
+    let id = gateway.store.new_id();
     let head = ConversationHead { created_at: unix_seconds(), metadata: body.metadata()? };
     let (items, users) = new_items(&gateway, &caller, body.value("items"), body, id).await?;
     input::check_tool_outputs("items", &items, 0)?;
@@ -32,7 +33,8 @@ pub async fn update(State(gateway): State<Arc<Gateway>>, mut caller: Caller) -> 
     if !body.contains("metadata") {
         return Err(fields::missing("metadata"));
     }
-    let (metadata, users) = (body.metadata()?, users(&gateway, body)?);
+    let metadata = body.metadata()?;
+    let users = users(&gateway, body)?;
     Ok(describe(
         &caller.id(0),
         &gateway.store.change(&caller.access, caller.id(0), Change::Metadata(metadata), users).await?,
@@ -53,13 +55,14 @@ pub async fn list_items(State(gateway): State<Arc<Gateway>>, caller: Caller) -> 
 }
 
 pub async fn add_items(State(gateway): State<Arc<Gateway>>, mut caller: Caller) -> Result<Response> {
-    let (mut body, id) = (caller.take_body(), caller.id(0));
+    let mut body = caller.take_body();
+    let id = caller.id(0);
     let log = LogId::of_conversation(&id).ok_or_else(|| ApiError::not_found("Conversation", &id))?;
     let (items, users) = new_items(&gateway, &caller, Some(body.required("items")?), body, log).await?;
     // Only a result without its call needs the history.
     if input::check_tool_outputs("items", &items, 0).is_err() {
-        let (continues, input) =
-            (Continues::Conversation(id.clone()), items.iter().map(|item| item.body.clone()).collect());
+        let continues = Continues::Conversation(id.clone());
+        let input = items.iter().map(|item| item.body.clone()).collect();
         input::read_lineage(
             &gateway,
             &caller,
@@ -89,7 +92,8 @@ async fn new_items(
     rest: Fields,
     log: LogId,
 ) -> Result<(Vec<Item>, EndUsers)> {
-    let (items, mut users) = (input::parse("items", items, gateway.database.is_some())?, users(gateway, rest)?);
+    let items = input::parse("items", items, gateway.database.is_some())?;
+    let mut users = users(gateway, rest)?;
     let bodies = input::resolve(gateway, caller, items, &mut users).await?;
     Ok((bodies.into_iter().map(|body| Item::new(log, body)).collect(), users))
 }

@@ -47,7 +47,8 @@ impl Draft {
             None => gateway.served_model(None).await?,
         };
         let mut asker = Asker::new(gateway, &caller, &model, request.chat, request.instructions, request.tools);
-        let (users, preamble) = (cache.users.clone(), asker.preamble());
+        let users = cache.users.clone();
+        let preamble = asker.preamble();
         let opening = Opening { continues: continues.clone(), input, users, preamble, is_stored, may_truncate };
         let lineage = read_lineage(gateway, &caller, opening, compact_threshold.is_some()).await?;
         cache.users.quoted.extend(&lineage.users);

@@ -47,7 +47,8 @@ impl Fields {
 
     pub fn optional<T: DeserializeOwned>(&mut self, name: &str) -> Result<Option<T>> {
         self.value(name).map(serde_json::from_value).transpose().map_err(|error| {
-            let (param, cause) = (self.param(name), error.to_string().chars().take(MAX_CAUSE).collect::<String>());
+            let param = self.param(name);
+            let cause = error.to_string().chars().take(MAX_CAUSE).collect::<String>();
             ApiError::invalid(&param, format!("Invalid '{param}': {cause}."))
         })
     }
@@ -64,7 +65,8 @@ impl Fields {
     pub fn number(&mut self, name: &str, range: RangeInclusive<f64>) -> Result<Option<f64>> {
         match self.optional(name)? {
             Some(number) if !range.contains(&number) => {
-                let (param, (low, high)) = (self.param(name), range.into_inner());
+                let param = self.param(name);
+                let (low, high) = range.into_inner();
                 Err(ApiError::invalid(&param, format!("'{param}' must be between {low} and {high}, not {number}.")))
             }
             number => Ok(number),

@@ -28,7 +28,8 @@ pub async fn create(State(gateway): State<Arc<Gateway>>, headers: HeaderMap, cal
     let form = read_form(&headers, caller.form.clone()).await;
     let (mut fields, file) =
         form.map_err(|error| ApiError::invalid("file", format!("The body must be multipart/form-data: {error}.")))?;
-    let ((filename, original), purpose) = (file.ok_or_else(|| missing("file"))?, fields.required::<String>("purpose")?);
+    let (filename, original) = file.ok_or_else(|| missing("file"))?;
+    let purpose = fields.required::<String>("purpose")?;
     if !["user_data", "assistants"].contains(&purpose.as_str()) {
         return Err(ApiError::unsupported(
             "purpose",
@@ -44,7 +45,8 @@ pub async fn create(State(gateway): State<Arc<Gateway>>, headers: HeaderMap, cal
             .filter(|seconds| TTL_SECONDS.contains(seconds))
             .ok_or_else(|| ApiError::invalid("expires_after", message))
     });
-    let (ttl, named) = (ttl.transpose()?.map(Duration::from_secs), fields.users()?);
+    let ttl = ttl.transpose()?.map(Duration::from_secs);
+    let named = fields.users()?;
     fields.finish()?;
     let extracted = gateway
         .documents
@@ -56,7 +58,8 @@ pub async fn create(State(gateway): State<Arc<Gateway>>, headers: HeaderMap, cal
 }
 
 pub async fn list(State(gateway): State<Arc<Gateway>>, caller: Caller) -> Result<Response> {
-    let (page, purpose) = (paging::page_within(&caller.query, MAX_LISTED, MAX_LISTED)?, caller.query_value("purpose"));
+    let page = paging::page_within(&caller.query, MAX_LISTED, MAX_LISTED)?;
+    let purpose = caller.query_value("purpose");
     gateway.scope(&caller.access)?.read(move |tx| files::list(tx, &page, purpose.as_deref())).await.map(paging::list)
 }
 
@@ -83,7 +86,8 @@ async fn read_form(headers: &HeaderMap, body: Bytes) -> anyhow::Result<(Fields, 
     let boundary =
         multer::parse_boundary(headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default())?;
     let mut form = multer::Multipart::new(tokio_stream::once(Ok::<_, Infallible>(body)), boundary);
-    let (mut fields, mut file) = (Map::new(), None);
+    let mut fields = Map::new();
+    let mut file = None;
     while let Some(field) = form.next_field().await? {
         anyhow::ensure!(field.index() < MAX_FIELDS, "it has more than {MAX_FIELDS} fields");
         match field.name().unwrap_or_default() {

@@ -20,7 +20,8 @@ use crate::route::RouteKind;
 
 /// Handles every request for which the gateway has no route.
 pub async fn route(State(gateway): State<Arc<Gateway>>, mut caller: Caller, request: Request) -> Result<Response> {
-    let (method, uri) = (request.method().clone(), request.uri().clone());
+    let method = request.method().clone();
+    let uri = request.uri().clone();
     let refusal = |status, code, why: &str| {
         let message = format!("The gateway does not support {method} {}{why}.", quoted(uri.path()));
         Err(ApiError::new(status, code, message))
@@ -92,7 +93,8 @@ async fn tokenizer(gateway: &Gateway, mut caller: Caller) -> Result<Response> {
 }
 
 async fn unchanged(gateway: &Gateway, mut caller: Caller, request: Request) -> Result<Response> {
-    let (method, is_unknown) = (request.method().clone(), caller.route.kind == RouteKind::Unknown);
+    let method = request.method().clone();
+    let is_unknown = caller.route.kind == RouteKind::Unknown;
     if is_unknown && method == Method::POST {
         gateway.cache.make_way().await;
     }

@@ -46,7 +46,8 @@ impl Asker {
     ) -> Self {
         chat.insert("model".to_owned(), model.into());
         caller.isolate(&mut chat);
-        let (tenant, report) = (Arc::clone(&caller.access.tenant), Arc::clone(&caller.report));
+        let tenant = Arc::clone(&caller.access.tenant);
+        let report = Arc::clone(&caller.report);
         let turn = Turn { tenant, report, session: None, kind: RequestKind::Unspecified };
         Self {
             gateway: Arc::clone(gateway),

@@ -67,7 +67,9 @@ pub async fn resolve(
         let message = format!("References can point into {MAX_REFERENCED_LOGS} responses. Send the items instead.");
         return Err(ApiError::invalid("input", message));
     }
-    let (mut stored, mut bodies, mut files) = (HashMap::new(), Vec::with_capacity(input.len()), 0..MAX_FILES);
+    let mut stored = HashMap::new();
+    let mut bodies = Vec::with_capacity(input.len());
+    let mut files = 0..MAX_FILES;
     if !ids.is_empty() {
         let items;
         (items, users.quoted) = gateway.store.referenced(&caller.access, ids).await?;
@@ -127,7 +129,9 @@ async fn read_file(gateway: &Gateway, caller: &Caller, part: &mut Content, named
         *text = gateway.documents.text_of(filename, &bytes, &caller.access, named).await?;
         return Ok(());
     }
-    let (scope, id, named) = (gateway.scope(&caller.access)?, file_id.clone().unwrap_or_default(), named.clone());
+    let scope = gateway.scope(&caller.access)?;
+    let id = file_id.clone().unwrap_or_default();
+    let named = named.clone();
     let read = scope.write(move |tx| {
         let file = FileRow::find(tx, &id, true)?;
         Ok((
@@ -294,7 +298,8 @@ fn file(mut fields: Fields) -> Result<Content> {
     if fields.value("file_url").is_some() {
         return Err(ApiError::unsupported(&fields.param("file_url"), "fetching files. Send file_data or a file_id"));
     }
-    let (file_id, file_data) = (fields.optional::<String>("file_id")?, fields.optional::<String>("file_data")?);
+    let file_id = fields.optional::<String>("file_id")?;
+    let file_data = fields.optional::<String>("file_data")?;
     let text = fields.optional::<String>("text")?.unwrap_or_default();
     if text.is_empty() && file_id.is_some() == file_data.is_some() {
         return Err(ApiError::invalid(&fields.param("type"), "An input_file needs either 'file_id' or 'file_data'."));

@@ -99,14 +99,17 @@ impl CacheWish {
 
     pub async fn retain(&self, gateway: &Gateway, turn: &Turn) {
         if let (Some(time), Some(database), Some(session)) = (self.retention, &gateway.database, &turn.session) {
-            let (scope, id) = (database.of_tenant(turn.tenant.stored_name()), session.id.clone());
+            let scope = database.of_tenant(turn.tenant.stored_name());
+            let id = session.id.clone();
             succeeds(scope.write(move |tx| jobs::retain(tx, &id, time))).await;
         }
     }
 
     async fn named(&self, gateway: &Gateway, caller: &Caller, key: &str) -> CacheSession {
         let id = session_id(caller, &serde_json::json!([self.users.names.first(), key]).to_string());
-        let (name, named, ttl) = (id.clone(), self.users.clone(), gateway.cache_ttl.or(Some(NAMED_TTL)));
+        let name = id.clone();
+        let named = self.users.clone();
+        let ttl = gateway.cache_ttl.or(Some(NAMED_TTL));
         let is_anonymous = named.is_empty();
         let held = async {
             let scope = gateway.scope(&caller.access)?;

@@ -84,8 +84,11 @@ impl Gateway {
             Some(database) => Box::new(DatabaseStore::new(args, database, &cache)),
             None => Box::new(SessionStore::new(args, &cache)),
         };
-        let (documents, prefills) = (Documents::new(), Arc::new(Semaphore::new(prefill::MAX_RUNNING)));
-        let (limits, cache_ttl, has_metrics) = (args.limits, args.cache_ttl, args.metrics_listen.is_some());
+        let documents = Documents::new();
+        let prefills = Arc::new(Semaphore::new(prefill::MAX_RUNNING));
+        let limits = args.limits;
+        let cache_ttl = args.cache_ttl;
+        let has_metrics = args.metrics_listen.is_some();
         let dialect = Dialect::start(args, engine.clone(), cache.client().clone());
         let contexts = ObservedContexts::default();
         Self { engine, dialect, contexts, cache, store, database, documents, prefills, limits, cache_ttl, has_metrics }

@@ -55,7 +55,8 @@ impl OpenItem {
         };
         item.status = ItemStatus::InProgress;
         events.push("response.output_item.added", || json!({"output_index": index, "item": item}));
-        let (id, decoder) = (item.id.clone(), InputDecoder::default());
+        let id = item.id.clone();
+        let decoder = InputDecoder::default();
         let mut open = Self { index, id, kind, text: String::new(), logprobs: Vec::new(), decoder };
         open.take_part("added", events);
         open.append(&text.unwrap_or_default(), Vec::new(), events);
@@ -109,7 +110,8 @@ impl OpenItem {
 
     /// Makes a part of the text so far, and announces it. Calls have none.
     fn take_part(&mut self, stage: &str, events: &mut Events) -> Option<Content> {
-        let (text, logprobs) = (std::mem::take(&mut self.text), std::mem::take(&mut self.logprobs));
+        let text = std::mem::take(&mut self.text);
+        let logprobs = std::mem::take(&mut self.logprobs);
         let (name, part) = match self.kind? {
             TextKind::Reasoning => ("content_part", Content::ReasoningText { text }),
             TextKind::Summary => ("reasoning_summary_part", Content::SummaryText { text }),

@@ -86,7 +86,8 @@ impl Output {
     }
 
     pub fn add(&mut self, chunk: &Value) -> Result<()> {
-        let (choice, former_bytes) = (&chunk["choices"][0], self.bytes);
+        let choice = &chunk["choices"][0];
+        let former_bytes = self.bytes;
         let delta = &choice["delta"];
         let reasoning = delta["reasoning"].as_str().or(delta["reasoning_content"].as_str());
         let answer = delta["content"].as_str().filter(|text| !text.is_empty());

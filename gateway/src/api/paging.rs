@@ -34,7 +34,8 @@ pub fn page_within(query: &str, limit: usize, max_limit: usize) -> Result<Page> 
 
 pub fn list((rows, has_more): (Vec<impl Serialize>, bool)) -> Response {
     let data = json!(rows);
-    let (first_id, last_id) = (&data[0]["id"], &data[rows.len().saturating_sub(1)]["id"]);
+    let first_id = &data[0]["id"];
+    let last_id = &data[rows.len().saturating_sub(1)]["id"];
     json_response(
         &json!({"object": "list", "data": data, "first_id": first_id, "last_id": last_id, "has_more": has_more}),
     )

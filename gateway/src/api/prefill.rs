@@ -41,10 +41,11 @@ pub fn document(asker: &Asker, turn: &Finished, named: &EndUsers) {
     let name = format!("doc_{}", ids::of_tenant(id, &json!([asker.preamble(), items]).to_string()));
     items.push(ItemBody::Message { role: Speaker::User, content: vec![part.clone()] });
     // Instructions can be about the user.
-    let (id, named) =
-        (id.clone(), if rules > 0 || asker.instructions.is_some() { named.clone() } else { EndUsers::default() });
+    let id = id.clone();
+    let named = if rules > 0 || asker.instructions.is_some() { named.clone() } else { EndUsers::default() };
     in_background(asker.clone(), |mut asker| async move {
-        let (scope, ttl) = (asker.gateway.scope(&asker.access)?, asker.gateway.cache_ttl.or(Some(DOCUMENT_TTL)));
+        let scope = asker.gateway.scope(&asker.access)?;
+        let ttl = asker.gateway.cache_ttl.or(Some(DOCUMENT_TTL));
         asker.turn.session = Some(CacheSession::stored(name.clone(), ttl));
         let is_due = scope.write(move |tx| {
             files::FileRow::find(tx, &id, true)?;

@@ -30,7 +30,8 @@ static SIGNS: LazyLock<[Finder<'static>; 6]> =
 
 pub async fn relay(gateway: &Gateway, caller: &Caller, reply: reqwest::Response) -> Result<Response> {
     let reply = if caller.route.is_anthropic() { accepted(gateway, reply).await? } else { reply };
-    let (status, mut headers) = (reply.status(), headers::for_client(reply.headers(), caller.has_tenants()));
+    let status = reply.status();
+    let mut headers = headers::for_client(reply.headers(), caller.has_tenants());
     let own_path = headers.get(LOCATION).and_then(|url| url.to_str().ok()?.strip_prefix(gateway.engine.address()));
     if let Some(path) =
         own_path.and_then(|path| HeaderValue::try_from(format!("/{}", path.trim_start_matches('/'))).ok())
@@ -68,7 +69,8 @@ pub async fn relay_turn(
         return relay(gateway, caller, reply).await;
     }
     caller.access.memory.shrink();
-    let (status, mut headers) = (reply.status(), headers::for_client(reply.headers(), caller.has_tenants()));
+    let status = reply.status();
+    let mut headers = headers::for_client(reply.headers(), caller.has_tenants());
     headers.remove(CONTENT_LENGTH);
     let watched = WatchedReply {
         body: Some(reply.into()),

@@ -65,7 +65,8 @@ enum Truncation {
 
 impl ResponseRequest {
     pub fn parse(mut body: Fields, gateway: &Gateway) -> Result<Self> {
-        let (cache, has_database) = (CacheWish::of(body.rest()), gateway.database.is_some());
+        let cache = CacheWish::of(body.rest());
+        let has_database = gateway.database.is_some();
         let given = WITH_DATABASE.iter().filter_map(|&name| Some((name.to_owned(), body.value(name)?)));
         let repeated: Map<_, _> = given.filter(|_| has_database).collect();
         check_database_fields(Fields::new("", repeated.clone()))?;
@@ -83,11 +84,12 @@ impl ResponseRequest {
                 return Err(ApiError::invalid("conversation", message));
             }
         };
-        let (instructions, prompt_cache_key) =
-            (body.optional("instructions")?, body.optional::<String>("prompt_cache_key")?);
+        let instructions = body.optional("instructions")?;
+        let prompt_cache_key = body.optional::<String>("prompt_cache_key")?;
         let is_stored = body.optional("store")?.unwrap_or(true);
         let may_truncate = body.optional("truncation")? == Some(Truncation::Auto);
-        let (temperature, top_p) = (body.number("temperature", 0.0..=2.0)?, body.number("top_p", 0.0..=1.0)?);
+        let temperature = body.number("temperature", 0.0..=2.0)?;
+        let top_p = body.number("top_p", 0.0..=1.0)?;
         let max_output_tokens = body.optional::<std::num::NonZeroU32>("max_output_tokens")?;
         let parallel_tool_calls = body.optional("parallel_tool_calls")?.unwrap_or(true);
         let mut reasoning = Value::from(body.optional::<Map<_, _>>("reasoning")?);

@@ -21,7 +21,8 @@ pub async fn retrieve(State(gateway): State<Arc<Gateway>>, caller: Caller) -> Re
 }
 
 pub async fn conversations(State(gateway): State<Arc<Gateway>>, caller: Caller) -> Result<Response> {
-    let (scope, page) = (gateway.scope(&caller.access)?, paging::page(&caller.query)?);
+    let scope = gateway.scope(&caller.access)?;
+    let page = paging::page(&caller.query)?;
     scope.read(move |tx| users::conversations(tx, tx.user(&caller.id(0)), &page)).await.map(paging::list)
 }
 
@@ -43,7 +44,8 @@ pub async fn export(State(gateway): State<Arc<Gateway>>, caller: Caller) -> Resu
 }
 
 pub async fn erase(State(gateway): State<Arc<Gateway>>, caller: Caller) -> Result<Response> {
-    let (scope, name) = (gateway.scope(&caller.access)?, caller.id(0));
+    let scope = gateway.scope(&caller.access)?;
+    let name = caller.id(0);
     // It continues if the client leaves.
     let erasing = tokio::spawn(async move {
         let mut reply = users::erase(&scope, scope.user(&name), None).await?;

@@ -51,7 +51,8 @@ impl Connector {
 
     /// Starts to load a stored session into DRAM.
     pub fn preload(self: &Arc<Self>, session: &str) {
-        let (this, id) = (Arc::clone(self), session.to_owned());
+        let this = Arc::clone(self);
+        let id = session.to_owned();
         self.in_background(&self.preloads, async move { this.load(&id).await });
     }
 

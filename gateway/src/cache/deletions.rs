@@ -47,7 +47,8 @@ impl Deletions {
     /// Begins a deletion, which continues if the result is dropped. The result waits for the first attempt.
     pub fn begin(&self, client: &Client, session: &str) -> impl Future<Output = ()> + use<> {
         let mut deletion = Deletion { client: client.clone(), session: session.to_owned(), is_swept: false };
-        let (running, stop) = (Arc::clone(&self.running), self.stop.clone());
+        let running = Arc::clone(&self.running);
+        let stop = self.stop.clone();
         let pauses = if self.tasks.len() < MAX_WATCHED { &PAUSES[..] } else { &[] };
         let (attempted, first_attempt) = oneshot::channel::<()>();
         self.tasks.spawn(async move {
@@ -61,7 +62,8 @@ impl Deletions {
                 }
             }
             if let Err(error) = result {
-                let (session, advice) = (deletion.session, "find it with `kvkeep session list`, and delete it");
+                let session = deletion.session;
+                let advice = "find it with `kvkeep session list`, and delete it";
                 tracing::warn!(%error, %session, "the KV cache of a deleted conversation may remain: {advice}");
             }
         });
@@ -73,7 +75,8 @@ impl Deletions {
         self.stop.cancel();
         self.tasks.close();
         if tokio::time::timeout(MAX_WAIT, self.tasks.wait()).await.is_err() {
-            let (count, advice) = (self.tasks.len(), "check `kvkeep session list`");
+            let count = self.tasks.len();
+            let advice = "check `kvkeep session list`";
             tracing::warn!(count, "stopping before the KV cache of all deleted conversations is gone: {advice}");
         }
     }

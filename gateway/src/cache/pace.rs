@@ -117,7 +117,8 @@ mod tests {
 
     /// Returns the predicted seconds after each reply. A step is the ending of a reply, and the gap that follows.
     fn predictions(steps: &[(Ending, u64)]) -> Vec<Option<u64>> {
-        let (mut pace, mut now) = (SessionPace::default(), SystemTime::UNIX_EPOCH);
+        let mut pace = SessionPace::default();
+        let mut now = SystemTime::UNIX_EPOCH;
         let step = |(ending, gap): &(Ending, u64)| {
             pace.arrived(now);
             now += Duration::from_secs(7);

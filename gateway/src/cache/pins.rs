@@ -8,7 +8,8 @@ use crate::preload::if_known;
 
 /// Returns whether the client's tenant has the session.
 pub async fn set_pin(client: &Client, session: &str, is_pinned: bool) -> Result<bool> {
-    let (call, mut is_found) = (Call::default(), false);
+    let call = Call::default();
+    let mut is_found = false;
     for handle in namespaces::of_engines(client, &call).await? {
         let sessions = client.attach(handle).sessions();
         let changed = if is_pinned {

@@ -33,8 +33,8 @@ impl FileRow {
                 concat!("SELECT id, description, original, extracted FROM files WHERE name = $1 AND tenant = $2 AND coalesce(expires_at, $3) >= $3", $lock)
             };
         }
-        let (select, name) =
-            (if locks { select!(" FOR KEY SHARE") } else { select!("") }, name_of(id).unwrap_or_default());
+        let select = if locks { select!(" FOR KEY SHARE") } else { select!("") };
+        let name = name_of(id).unwrap_or_default();
         let found = tx.sql.all(select, &[&name.bytes(), &tx.tenant, &tx.now], |row| {
             Ok(Self { id: row.get(0)?, description: row.get(1)?, original: row.get(2)?, extracted: row.get(3)? })
         });
@@ -67,7 +67,8 @@ pub fn name_of(id: &str) -> Option<Key> {
 }
 
 pub fn create(tx: &Tx<'_>, upload: &Upload, users: &[Key]) -> Result<Value> {
-    let (name, expires_at) = (Key::random(), upload.ttl.map(|ttl| tx.after(ttl)));
+    let name = Key::random();
+    let expires_at = upload.ttl.map(|ttl| tx.after(ttl));
     let described = json!({
         "id": id_of(name),
         "object": "file",
@@ -78,7 +79,8 @@ pub fn create(tx: &Tx<'_>, upload: &Upload, users: &[Key]) -> Result<Value> {
         "purpose": upload.purpose,
         "status": "processed",
     });
-    let (description, original) = (texts::add(tx, described.to_string())?, texts::add(tx, &upload.original)?);
+    let description = texts::add(tx, described.to_string())?;
+    let original = texts::add(tx, &upload.original)?;
     let extracted = if upload.extracted == upload.original { original } else { texts::add(tx, &upload.extracted)? };
     let insert = "INSERT INTO files (name, tenant, purpose, expires_at, description, original, extracted)
         VALUES ($1, $2, $3, $4, $5, $6, $7) RETURNING id";
@@ -130,8 +132,8 @@ pub(super) fn delete_row(tx: &Tx<'_>, id: i64) -> Result<()> {
 }
 
 fn link(tx: &Tx<'_>, file: i64, users: &[Key], is_uploader: bool) -> Result<()> {
-    let (insert, request) =
-        ("INSERT INTO file_requests VALUES ($1, $2, $3, $4, $5) ON CONFLICT DO NOTHING", rand::random::<i64>());
+    let insert = "INSERT INTO file_requests VALUES ($1, $2, $3, $4, $5) ON CONFLICT DO NOTHING";
+    let request = rand::random::<i64>();
     users.iter().try_for_each(|user| tx.sql.run(insert, &[&user.bytes(), &file, &tx.now, &request, &is_uploader]))
 }
 

@@ -98,7 +98,10 @@ impl Span {
         max_bytes: usize,
         may_truncate: bool,
     ) -> Result<Vec<ItemRow>> {
-        let (mut rows, mut bytes, mut memory, mut reserved) = (Vec::<ItemRow>::new(), 0, 0_u64, 0);
+        let mut rows = Vec::<ItemRow>::new();
+        let mut bytes = 0;
+        let mut memory = 0_u64;
+        let mut reserved = 0;
         if excerpt.from > 0 && excerpt.first_turn.is_none() {
             excerpt.first_turn = self.first_turn(tx)?;
         }
@@ -188,7 +191,8 @@ pub fn shortened(excerpt: &Excerpt, items: &[&Item], ordinals: &[i64], cut: usiz
 }
 
 pub fn insert(tx: &Tx<'_>, thread: i64, ordinal: i64, scope: Key, item: &Item) -> Result<()> {
-    let (body, is_complete) = (texts::share(tx, scope, &to_json(&item.body)?)?, item.status == ItemStatus::Completed);
+    let body = texts::share(tx, scope, &to_json(&item.body)?)?;
+    let is_complete = item.status == ItemStatus::Completed;
     let insert = "INSERT INTO items VALUES ($1, $2, $3, $4, $5, $6)";
     tx.sql.run(insert, &[&thread, &ordinal, &member_bytes(&item.id), &body, &is_complete, &item.body.is_reasoning()])
 }
@@ -222,7 +226,8 @@ fn each_row(
     params: &[&dyn Param],
     visit: &mut dyn FnMut(ItemRow) -> Result<()>,
 ) -> Result<()> {
-    let (mut allowed, mut visited) = (texts::SMALL_BYTES, HashSet::<(i64, i64)>::new());
+    let mut allowed = texts::SMALL_BYTES;
+    let mut visited = HashSet::<(i64, i64)>::new();
     loop {
         let mut largest = allowed;
         tx.sql.each(statement, &[&[&allowed as &dyn Param], params].concat(), &mut |row| {
@@ -243,7 +248,8 @@ fn decode(tx: &Tx<'_>, row: &Row<'_>) -> Result<ItemRow> {
     let body: ItemBody = from_json(&json)?;
     let id = [body.id_prefix(), "_", &hex::encode(row.get::<Vec<u8>>(0)?)].concat();
     let status = body.status(row.get(1)?);
-    let (bytes, memory) = (json.len(), working_bytes(&json));
+    let bytes = json.len();
+    let memory = working_bytes(&json);
     Ok(ItemRow { item: Item { id, status, body }, ordinal: row.get(3)?, thread: row.get(4)?, bytes, memory })
 }
 

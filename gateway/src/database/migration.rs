@@ -76,8 +76,9 @@ fn replay(tx: &Tx<'_>, id: LogId, records: &[Record], ttl: Option<Duration>) -> 
         Some(_) => None,
         None => return Ok(()),
     };
-    let (mut thread, mut all_settings, mut deleted) =
-        (Thread::create(tx, id, head.as_ref())?, HashMap::new(), Vec::new());
+    let mut thread = Thread::create(tx, id, head.as_ref())?;
+    let mut all_settings = HashMap::new();
+    let mut deleted = Vec::new();
     for record in records {
         match record {
             Record::Conversation { items, .. } | Record::Items(items) => thread.append(tx, items)?,

@@ -96,7 +96,8 @@ impl ResponseRow {
     pub fn to_json(&self, tx: &Tx<'_>) -> Result<Value> {
         let mut fields: Map<_, _> = from_json(&self.fields)?;
         fields.insert("metadata".to_owned(), threads::metadata(tx, self.metadata)?.into());
-        let (settings, output) = (texts::read_json(tx, self.settings)?, self.thread.span(self.output.clone()).all(tx)?);
+        let settings = texts::read_json(tx, self.settings)?;
+        let output = self.thread.span(self.output.clone()).all(tx)?;
         Ok(whole_response(&fields, &settings, output.iter().collect()))
     }
 
@@ -148,12 +149,14 @@ pub fn insert(
     settings: &Map<String, Value>,
     outputs: usize,
 ) -> Result<()> {
-    let (mut fields, state) = (fields.clone(), &thread.state);
+    let mut fields = fields.clone();
+    let state = &thread.state;
     let name = fields.get("id").and_then(Value::as_str).and_then(member_bytes);
     let metadata =
         fields.shift_remove("metadata").filter(|metadata| metadata.as_object().is_some_and(|pairs| !pairs.is_empty()));
     let metadata = metadata.map(|metadata| texts::add(tx, metadata.to_string())).transpose()?;
-    let (settings, first) = (texts::share(tx, state.scope, &to_json(settings)?)?, state.length - outputs as i64);
+    let settings = texts::share(tx, state.scope, &to_json(settings)?)?;
+    let first = state.length - outputs as i64;
     tx.sql.run(
         "INSERT INTO responses VALUES ($1, $2, $3, $4, $5, $6, $7, $8)",
         &[

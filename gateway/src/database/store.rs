@@ -175,8 +175,10 @@ impl Conversations for DatabaseStore {
     }
 
     async fn begin(&self, access: &Access, turn: Opening) -> Result<Lineage> {
-        let (scope, max_bytes) = (self.scope(access, turn.continues.log()).await?, self.max_history_bytes);
-        let (writes, turn) = (turn.writes(), Arc::new(turn));
+        let scope = self.scope(access, turn.continues.log()).await?;
+        let max_bytes = self.max_history_bytes;
+        let writes = turn.writes();
+        let turn = Arc::new(turn);
         let shared = Arc::clone(&turn);
         let reading = scope.read(move |tx| Plan::read(tx, &shared, max_bytes));
         let (plan, history) = if writes || !matches!(turn.continues, Continues::Nothing) {
@@ -188,7 +190,8 @@ impl Conversations for DatabaseStore {
             };
             read
         };
-        let (plan, Opening { continues, input, users, .. }) = (Arc::new(plan), Arc::unwrap_or_clone(turn));
+        let plan = Arc::new(plan);
+        let Opening { continues, input, users, .. } = Arc::unwrap_or_clone(turn);
 
         let ttl = self.response_ttl.filter(|_| !matches!(continues, Continues::Conversation(_)));
         let cache_ttl = ttl.into_iter().chain(self.cache_ttl).min();
@@ -234,7 +237,8 @@ impl Conversations for DatabaseStore {
 #[async_trait]
 impl TurnWriter for PlannedTurn {
     async fn commit(&self, turn: Arc<Finished>) -> Result<String> {
-        let (plan, ttl) = (Arc::clone(&self.plan), self.ttl);
+        let plan = Arc::clone(&self.plan);
+        let ttl = self.ttl;
         let committed = self.scope.write(move |tx| plan.commit(tx, &turn, ttl)).await;
         // It was deleted during the answer, whose end makes the engine store its session again.
         if committed.as_ref().is_err_and(ApiError::is_not_found) {

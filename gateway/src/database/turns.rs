@@ -60,7 +60,9 @@ impl Plan {
     /// Also returns the items that precede the input.
     pub fn read(tx: &Tx<'_>, turn: &Opening, max_bytes: usize) -> Result<(Self, Vec<Item>)> {
         let scope = turn.users.names.first().map(|name| tx.user(name));
-        let (mut users, mut previous, mut resent) = (users::keys(tx, &turn.users), None, None);
+        let mut users = users::keys(tx, &turn.users);
+        let mut previous = None;
+        let mut resent = None;
         let mut answers = Vec::new();
         let (thread, source): (_, Option<(Span, Bookmark)>) = match &turn.continues {
             Continues::Conversation(id) => {
@@ -86,7 +88,9 @@ impl Plan {
         let (name, state) =
             thread.map_or_else(|| (LogId::for_database(), Default::default()), |thread| (thread.name, thread.state));
 
-        let (mut excerpt, mut rows, mut is_truncated) = (Excerpt::default(), Vec::new(), false);
+        let mut excerpt = Excerpt::default();
+        let mut rows = Vec::new();
+        let mut is_truncated = false;
         let mut begins_differently = state.bookmark.seen.is_some() && !turn.may_truncate;
         if let Some((span, Bookmark { whole, truncated, .. })) = source {
             let former = truncated.filter(|_| turn.may_truncate).unwrap_or_else(|| whole.clone());
@@ -158,7 +162,8 @@ impl Plan {
         let items: Vec<_> = turn.items.iter().chain(&turn.output).collect();
         let is_compacted = turn.output.iter().any(|item| item.body.is_compaction());
         let is_truncated = !is_compacted && (self.is_truncated || turn.cut > 0);
-        let (bookmark, mut cut) = (&mut thread.state.bookmark, turn.cut);
+        let bookmark = &mut thread.state.bookmark;
+        let mut cut = turn.cut;
         // Resent items have no ordinals, so the excerpts stay as long as they are until a turn continues by id.
         if known == 0 {
             let ordinals: Vec<_> = self.ordinals.iter().copied().chain(first_new..thread.state.length).collect();
@@ -250,7 +255,8 @@ impl Plan {
 }
 
 fn last_answers(tx: &Tx<'_>, input: &[ItemBody]) -> Vec<(usize, Digests)> {
-    let (mut digests, mut candidates) = (Digests::default(), Vec::new());
+    let mut digests = Digests::default();
+    let mut candidates = Vec::new();
     for (index, item) in input.iter().enumerate() {
         digests.add(tx.keys, item);
         if item.is_from_model() && !input.get(index + 1).is_some_and(ItemBody::is_from_model) {

@@ -163,7 +163,8 @@ fn erase_file(tx: &Tx<'_>, name: Key) -> Result<bool> {
 fn erase_threads(tx: &Tx<'_>, user: Key, until: i64) -> Result<usize> {
     let select = "SELECT thread FROM thread_users WHERE end_user = $1 AND since <= $2 ORDER BY thread LIMIT $3";
     // The other users of a thread can be other names of the same person.
-    let (threads, mut named) = (tx.sql.column(select, &[&user.bytes(), &until, &BATCH])?, BTreeSet::from([user]));
+    let threads = tx.sql.column(select, &[&user.bytes(), &until, &BATCH])?;
+    let mut named = BTreeSet::from([user]);
     for id in &threads {
         if let Some(thread) = Thread::by_id(tx, *id, true)? {
             named.extend(&thread.state.users);

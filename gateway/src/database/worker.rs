@@ -25,7 +25,9 @@ const BATCH: i64 = 32;
 const MAX_PAUSE: i64 = 60;
 
 pub async fn start(database: &Database, cluster: &str, tenants: &Arc<Tenants>, cache: &Arc<Cache>) -> Result<()> {
-    let (scope, tenants, cache) = (database.of_tenant(""), Arc::clone(tenants), Arc::clone(cache));
+    let scope = database.of_tenant("");
+    let tenants = Arc::clone(tenants);
+    let cache = Arc::clone(cache);
     let (cluster, expiring): (&'static str, _) = (cluster.to_owned().leak(), scope.clone());
     scope.write_with_reserve(|tx| jobs::register(tx, cluster)).await?;
     let pool = Arc::clone(&database.pool);
@@ -77,7 +79,8 @@ async fn run_jobs(
     }
     cache.settle().await;
     let results = join_all(due.iter().map(|job| tokio::time::timeout(jobs::LEASE, attempt(&tenants, job)))).await;
-    let (mut outcome, mut settled) = (Ok(true), Vec::new());
+    let mut outcome = Ok(true);
+    let mut settled = Vec::new();
     for (mut job, result) in due.into_iter().zip(results) {
         let pause = match result.context("KVKeep does not answer").flatten() {
             Ok(is_done) => {
@@ -102,7 +105,8 @@ async fn run_jobs(
 
 /// Returns `false` if the job must look again, because a connector may still save the session.
 async fn attempt(tenants: &Tenants, job: &Job) -> anyhow::Result<bool> {
-    let (own, tenant) = (tenants.own(), tenants.acting_for(&job.tenant)?);
+    let own = tenants.own();
+    let tenant = tenants.acting_for(&job.tenant)?;
     if job.kind == jobs::DELETE_LOG {
         Logs::open(&tenant).await?.erase(&job.session).await?;
         return Ok(true);

@@ -52,12 +52,14 @@ impl Gateways {
             report(panic);
         }));
         let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
-        let (runtime, folder) =
-            (Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap(), TempDir::new().unwrap());
-        let (stream, tokens) = (Arc::new(Mutex::new(stream_of(&samples(EVENTS)[0]))), folder.path().join("tokens"));
+        let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+        let folder = TempDir::new().unwrap();
+        let stream = Arc::new(Mutex::new(stream_of(&samples(EVENTS)[0])));
+        let tokens = folder.path().join("tokens");
         std::fs::write(&tokens, format!("shop {TOKEN}\n")).unwrap();
         std::fs::set_permissions(&tokens, std::fs::Permissions::from_mode(0o600)).unwrap();
-        let (engine, path) = (runtime.block_on(start_engine(Arc::clone(&stream))), folder.path().display());
+        let engine = runtime.block_on(start_engine(Arc::clone(&stream)));
+        let path = folder.path().display();
         let tenants = format!(" --tokens-file {path}/tokens");
         let routers =
             [("open", ""), ("llama", "/llama"), ("tenants", &tenants), ("ollama", &format!("/ollama{tenants}"))].map(
@@ -103,7 +105,8 @@ impl Gateways {
 }
 
 async fn router(args: &Args) -> Router {
-    let (tenants, engine) = (Tenants::open(args).unwrap(), Engine::new(args).unwrap());
+    let tenants = Tenants::open(args).unwrap();
+    let engine = Engine::new(args).unwrap();
     let database = Database::open(&args.database, Intent::Serve, args.limits.max_buffered_bytes).await.unwrap();
     let cache = Arc::new(Cache::new(args, &engine, &tenants));
     let monitor = Monitor::new(engine.clone(), database.clone(), tenants.own().client.clone());
@@ -159,10 +162,12 @@ fn varied_requests_cause_no_panic() {
 
 #[test]
 fn varied_events_cause_no_panic() {
-    let (gateways, tools) = (Gateways::start(), serde_json::from_str::<Value>(REQUESTS).unwrap()[0][0]["tools"].take());
+    let gateways = Gateways::start();
+    let tools = serde_json::from_str::<Value>(REQUESTS).unwrap()[0][0]["tools"].take();
     let parse = move |input: &[u8]| {
         *gateways.stream.lock() = stream_of(input);
-        let (gateway, is_streamed) = (input.len(), input.len() & 4 == 0);
+        let gateway = input.len();
+        let is_streamed = input.len() & 4 == 0;
         let chat = json!({"model": "m", "stream": is_streamed, "messages": [{"role": "user", "content": "Hi"}]});
         let mut request =
             json!({"model": "m", "stream": is_streamed, "input": "Hi", "tools": tools, "top_logprobs": 2});

@@ -29,7 +29,8 @@ impl Parser {
             assert!((self.parse)(sample), "a sample is refused: {}", sample.escape_ascii());
         }
         let seed = crate::seeds::seed_or(1);
-        let (mut rng, mut accepted) = (SmallRng::seed_from_u64(seed), 0);
+        let mut rng = SmallRng::seed_from_u64(seed);
+        let mut accepted = 0;
         for _ in 0..rounds {
             let sample = self.samples.choose(&mut rng).unwrap().clone();
             let input = (0..rng.random_range(1..4)).fold(sample, |input, _| self.vary(&input, &mut rng));

@@ -60,7 +60,8 @@ pub async fn cors(State(admission): State<Arc<Admission>>, request: Request, nex
 
 /// Gives the route a [`Caller`], and reports its reply.
 pub async fn admit(State(admission): State<Arc<Admission>>, request: Request, next: Next) -> Response {
-    let (route, tenants) = (Route::of(request.method(), request.uri().path()), &admission.tenants);
+    let route = Route::of(request.method(), request.uri().path());
+    let tenants = &admission.tenants;
     let is_anthropic = route.is_anthropic() || request.headers().contains_key("anthropic-version");
     let mut passed = headers::for_engine(request.headers(), tenants.need_tokens(), tenants.check_keys());
     if route.takes_json() {
@@ -90,7 +91,8 @@ pub async fn admit(State(admission): State<Arc<Admission>>, request: Request, ne
 
 impl Admission {
     pub fn new(tenants: Arc<Tenants>, args: &Args) -> Arc<Self> {
-        let (memory, max_body_bytes) = (Budget::new(args.limits.max_buffered_bytes), args.limits.max_body_bytes);
+        let memory = Budget::new(args.limits.max_buffered_bytes);
+        let max_body_bytes = args.limits.max_body_bytes;
         Arc::new(Self { tenants, origins: args.origins.clone(), memory, max_body_bytes, warned: Mutex::default() })
     }
 
@@ -127,7 +129,8 @@ impl Admission {
         let (tenant, role) =
             self.tenants.identify(bearer(&head.headers)).or_else(|_| self.tenants.identify(api_key))?;
         // A token that may only read must know the id of what it reads.
-        let (is_files, is_users) = (head.uri.path() == "/v1/files", head.uri.path().starts_with("/v1/users"));
+        let is_files = head.uri.path() == "/v1/files";
+        let is_users = head.uri.path().starts_with("/v1/users");
         let needed = if matches!(head.method, Method::GET | Method::HEAD) && !is_files && !is_users {
             Role::Read
         } else {

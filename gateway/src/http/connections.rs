@@ -55,7 +55,8 @@ pub struct Port {
 
 impl Port {
     pub async fn for_clients(args: &Args, checks_keys: bool) -> anyhow::Result<Self> {
-        let (listen, tls) = (&args.listen, tls::acceptor(args)?);
+        let listen = &args.listen;
+        let tls = tls::acceptor(args)?;
         let found = tokio::net::lookup_host(listen).await;
         let found: Vec<_> = found.with_context(|| format!("--listen {listen} is not like 127.0.0.1:8100"))?.collect();
         if found.iter().any(|address| !address.ip().is_loopback()) {
@@ -97,7 +98,8 @@ impl Port {
     /// Serves until `stopping` is cancelled, and then lets the running requests finish.
     pub async fn serve(self, router: Router, stopping: CancellationToken) {
         let Self { listener, tls, max_connections, connections } = self;
-        let (tasks, open) = (TaskTracker::new(), Arc::<OpenConnections>::default());
+        let tasks = TaskTracker::new();
+        let open = Arc::<OpenConnections>::default();
         for number in 0.. {
             let Some(accepted) = stopping.run_until_cancelled(listener.accept()).await else { break };
             let stream = match accepted.and_then(|(stream, _)| configure(&stream).map(|()| stream)) {
@@ -117,7 +119,8 @@ impl Port {
                 continue;
             };
             // Each poll locks its token, so connections must not share one.
-            let (router, stopping) = (router.clone(), stopping.child_token());
+            let router = router.clone();
+            let stopping = stopping.child_token();
             match &tls {
                 Some(tls) => tasks.spawn(connection.serve_tls(tls.accept(stream), router, stopping)),
                 None => tasks.spawn(connection.serve(stream, router, stopping)),
@@ -178,7 +181,8 @@ impl OpenConnections {
             all.remove(&idle)?.close.cancel();
         }
         let state = ConnectionState { close: CancellationToken::new(), busy: Arc::default() };
-        let (close, busy) = (state.close.clone(), Arc::downgrade(&state.busy));
+        let close = state.close.clone();
+        let busy = Arc::downgrade(&state.busy);
         all.insert(number, state);
         gauge.increment(1);
         Some(OpenConnection { all: Arc::clone(self), number, close, busy, gauge: gauge.clone() })
@@ -207,7 +211,8 @@ impl OpenConnection {
         stopping: CancellationToken,
     ) {
         let service = service_fn(|request| {
-            let (router, busy) = (router.clone(), self.busy.upgrade());
+            let router = router.clone();
+            let busy = self.busy.upgrade();
             async move {
                 let response = router.oneshot(request).await?;
                 let hold = move |frame| {

@@ -41,7 +41,8 @@ impl JournalEntry {
         let id = headers.remove(REQUEST_ID).filter(is_usable).unwrap_or_else(|| rand::random::<u64>().into());
         headers.insert(REQUEST_ID, id.clone());
         gauge!(meters::RUNNING).increment(1);
-        let (report, method) = (Arc::new(Report { headers, ..Report::default() }), method.clone());
+        let report = Arc::new(Report { headers, ..Report::default() });
+        let method = method.clone();
         Self { id, report, memory: None, method, route, began: Instant::now(), first_byte: None, status: None }
     }
 
@@ -61,7 +62,9 @@ impl JournalEntry {
 
 impl Drop for JournalEntry {
     fn drop(&mut self) {
-        let (outcome, route, duration) = (*self.report.outcome.lock(), self.route, self.began.elapsed());
+        let outcome = *self.report.outcome.lock();
+        let route = self.route;
+        let duration = self.began.elapsed();
         let (failure, error) = outcome.error.unzip();
         let status = failure.or(self.status.filter(|_| outcome.is_answered)).map_or(CANCELLED, u16::from);
         gauge!(meters::RUNNING).decrement(1);

@@ -168,7 +168,8 @@ impl Content {
     pub fn may_overflow(&self, prompt: &[u32], room: Room, traits: &Traits) -> bool {
         let size = traits.window.and_then(|window| window.size).filter(|_| traits.hides_checkpoints());
         let Some(size) = size else { return false };
-        let (common, cells) = (common_length(&self.tokens, prompt), room.window_cells(size, traits));
+        let common = common_length(&self.tokens, prompt);
+        let cells = room.window_cells(size, traits);
         let checkpoint = self.checkpoints.iter().rfind(|each| each.reaches_back(common, size));
         let needed = checkpoint.map_or(self.obscure_below, |each| each.tokens - each.oldest).min(cells);
         (1..self.tokens.len()).contains(&common)
@@ -178,7 +179,8 @@ impl Content {
 
     /// `None`: the engine could compute wrong tokens from this content, or abort.
     pub fn reuse(&self, prompt: &[u32], traits: &Traits) -> Option<Reuse> {
-        let (matching, length) = (common_length(&self.tokens, prompt), self.tokens.len());
+        let matching = common_length(&self.tokens, prompt);
+        let length = self.tokens.len();
         // The engine must compute the last token, to get its logits.
         let common = matching.min(prompt.len().saturating_sub(1));
         if self.spoiled_from.is_some_and(|spoiled| spoiled < common) {

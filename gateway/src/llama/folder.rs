@@ -133,7 +133,8 @@ impl Folder {
 
     /// Notes the scales of adapters in a process of the engine. Returns whether no gateway has seen it with any others.
     pub fn note_scales(&self, process: &str, scales: u128) -> io::Result<bool> {
-        let (file, nonce) = (self.lock_file_of(&format!("{}adapters", self.scope))?, number_of(&[process.as_bytes()]));
+        let file = self.lock_file_of(&format!("{}adapters", self.scope))?;
+        let nonce = number_of(&[process.as_bytes()]);
         let noted = file.read().filter(|record| record.nonce == nonce);
         let owner = Some(scales).filter(|_| noted.is_none_or(|record| record.owner == Some(scales)));
         if noted.is_none_or(|record| record.owner != owner) {
@@ -188,7 +189,9 @@ mod tests {
     fn a_sweep_spares_the_files_of_locked_slots_and_of_other_programs() {
         let root = tempfile::tempdir().unwrap();
         let folder = Folder::new(Some(root.path().to_owned())).of_model("m");
-        let (stale, used, foreign) = (folder.new_name(0), folder.new_name(1), root.path().join("kvkeep-notes.slot"));
+        let stale = folder.new_name(0);
+        let used = folder.new_name(1);
+        let foreign = root.path().join("kvkeep-notes.slot");
         stale.create().unwrap();
         used.create().unwrap();
         fs::write(&foreign, "").unwrap();

@@ -148,7 +148,8 @@ impl SlotFile {
         let mut reader = Reader::new(&file)?;
         let (version, wraps_tokens, tokens) = reader.preamble()?;
         ensure!((version, wraps_tokens) == (geometry.version, geometry.wraps_tokens), OTHER);
-        let (mut cells, mut strips) = ((0..tokens.len() as u32).collect(), Vec::new());
+        let mut cells = (0..tokens.len() as u32).collect();
+        let mut strips = Vec::new();
         if let Some(expected) = &geometry.attention {
             let (found, positions);
             (found, positions, strips) =
@@ -201,7 +202,8 @@ impl SlotFile {
         let token_bytes: usize = self.strips.iter().map(|strip| strip.width).sum();
         let count = block.len().checked_div(token_bytes).unwrap_or(tokens);
         ensure!(count >= tokens && count * token_bytes == block.len(), "a stored end has the wrong size");
-        let (mut short, mut before) = (Vec::new(), 0);
+        let mut short = Vec::new();
+        let mut before = 0;
         for strip in &self.strips {
             short.extend_from_slice(&block[before * count..][..strip.width * tokens]);
             before += strip.width;
@@ -247,7 +249,8 @@ fn write_cells(file: &File, strips: &[Strip], cells: &[u32], blocks: &[Bytes]) -
     let counts: Vec<_> = blocks.iter().map(|block| block.len() / token_bytes).collect();
     let cells = cells.get(..counts.iter().sum::<usize>());
     let runs = runs_of(cells.context("the blocks have more tokens than the slot file")?);
-    let (mut row, mut before) = (Vec::new(), 0);
+    let mut row = Vec::new();
+    let mut before = 0;
     for strip in strips {
         row.clear();
         for (block, count) in blocks.iter().zip(&counts) {
@@ -330,7 +333,9 @@ impl Writer<'_> {
     fn attention(&mut self, attention: &Attention, positions: &[u32]) -> Result<Vec<Strip>> {
         // The engine moves the cells to the stream and the sequence of the slot that it restores.
         self.append(&to_bytes(&[attention.streams, positions.len() as u32]))?;
-        let (first_cell, padding, mut strips) = (self.at, attention.extension / 4 + 1, Vec::new());
+        let first_cell = self.at;
+        let padding = attention.extension / 4 + 1;
+        let mut strips = Vec::new();
         let cell = |position: &u32| [*position, 1].into_iter().chain(std::iter::repeat_n(0, padding));
         self.append(&to_bytes(&positions.iter().flat_map(cell).collect::<Vec<_>>()))?;
         self.append(&attention.head)?;
@@ -360,7 +365,8 @@ impl<'a> Reader<'a> {
 
     /// Returns the offset of the skipped bytes.
     fn skip(&mut self, bytes: usize) -> Result<u64> {
-        let (start, end) = (self.at, self.at + bytes as u64);
+        let start = self.at;
+        let end = self.at + bytes as u64;
         ensure!(end <= self.length, "the slot file has {} bytes, and needs at least {end}", self.length);
         self.at = end;
         Ok(start)
@@ -414,14 +420,17 @@ impl<'a> Reader<'a> {
                 continue;
             }
             ensure!(count <= tokens && found.is_none(), "the slot file has {count} cells for {tokens} tokens");
-            let (first_cell, fields) = (self.at, 3 + extension / 4);
+            let first_cell = self.at;
+            let fields = 3 + extension / 4;
             let table = self.numbers(count * fields)?;
             ensure!(table.chunks(fields).all(|cell| cell[1] == 1), "a cell of the slot file has not one sequence");
             let positions = table.into_iter().step_by(fields).collect();
             let head = self.numbers(if version >= 4 { 4 } else { 2 })?;
-            let (transposed, layers) = (head[0], head[1]);
+            let transposed = head[0];
+            let layers = head[1];
             ensure!(transposed <= 1 && layers <= MAX_LAYERS, "the head of the slot file's layers is not valid");
-            let (mut planes, mut strips) = (Vec::new(), Vec::new());
+            let mut planes = Vec::new();
+            let mut strips = Vec::new();
             for index in 0..layers * (1 + u32::from(has_values)) {
                 let plane = self.plane(index >= layers && transposed == 1)?;
                 strips.extend(strips_of(&plane, self.skip(plane.token_bytes() * count)?, count));
@@ -436,7 +445,9 @@ impl<'a> Reader<'a> {
 
     fn plane(&mut self, is_transposed: bool) -> Result<Plane> {
         let header = self.numbers(3)?;
-        let (kind, width, last) = (header[0], u64::from(header[1]), u64::from(header[2]));
+        let kind = header[0];
+        let width = u64::from(header[1]);
+        let last = u64::from(header[2]);
         let (rows, width) = if is_transposed { (last, width) } else { (1, width | last << 32) };
         let bytes = rows * width;
         ensure!(

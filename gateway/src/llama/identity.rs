@@ -116,7 +116,8 @@ impl Probe {
         slot: &mut Reservation,
         context: usize,
     ) -> Result<()> {
-        let (file, geometry) = (self.file.try_clone()?, self.geometry.clone());
+        let file = self.file.try_clone()?;
+        let geometry = self.geometry.clone();
         let short = spawn_blocking(move || Caches::open(file, geometry)).await?;
         let short = short.inspect_err(|error| tracing::warn!("{NOT_LATE}: {error}")).ok();
         let Some(short) = short.filter(|short| short.cells() > 0).map(Arc::new) else { return Ok(()) };
@@ -155,7 +156,9 @@ async fn late_sketch(
     let restored = tokens.len() - LATE_TOKENS;
     slot.check_exclusive()?;
     let name = folder.probe_name(slot.id);
-    let (file, geometry, short) = (name.create()?, short.geometry.clone(), Arc::clone(short));
+    let file = name.create()?;
+    let geometry = short.geometry.clone();
+    let short = Arc::clone(short);
     spawn_blocking(move || short.write_spread(&file, &probe_tokens(restored))).await??;
     server.restore(slot.id, &name.name, restored).await?;
     // An engine that runs as another user could not overwrite the file.

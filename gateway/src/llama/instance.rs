@@ -104,7 +104,8 @@ impl Instance {
             self.go_ahead.cancel();
         }
         self.go_ahead.cancelled().await;
-        let (mut pause, mut files) = (PAUSES.0, None);
+        let mut pause = PAUSES.0;
+        let mut files = None;
         let identity = loop {
             let attempt = self.attempt(&mut files).await;
             self.is_probing.store(false, Ordering::Relaxed);
@@ -146,7 +147,8 @@ impl Instance {
 
     /// `files` keeps their first known state, which is the closest to what the engine has loaded.
     async fn attempt(&self, files: &mut Option<Weights>) -> Result<Identity> {
-        let (Self { server, folder, props, .. }, args) = (self, &self.shared.args);
+        let Self { server, folder, props, .. } = self;
+        let args = &self.shared.args;
         let found = match files {
             Some(files) => Ok(files),
             None if args.weights_id.is_some() || !folder.exists() => Ok(files.insert(Weights::default())),
@@ -284,8 +286,8 @@ impl Instance {
         if !self.folder.exists() {
             return None;
         }
-        let (mut identified, tried_at) =
-            (self.identified.subscribe(), self.replaced.run_until_cancelled(self.tried_at()).await?);
+        let mut identified = self.identified.subscribe();
+        let tried_at = self.replaced.run_until_cancelled(self.tried_at()).await?;
         let _ = tokio::time::timeout_at(tried_at + IDENTITY_PATIENCE, identified.wait_for(Option::is_some)).await;
         let identity = match identified.borrow().clone() {
             Some(Ok(identity)) => identity,

@@ -29,7 +29,8 @@ pub struct Ledger(Mutex<VecDeque<Remembered>>);
 impl Ledger {
     /// The content counts as being stored until the result is dropped.
     pub fn add(&self, owner: u128, mut content: Content) -> DropGuard {
-        let (mut entries, ids) = (self.0.lock(), content.tokens.clone());
+        let mut entries = self.0.lock();
+        let ids = content.tokens.clone();
         // The engine may have kept either of two contents with the same tokens.
         for twin in entries.iter_mut().filter(|entry| entry.content.tokens == ids) {
             content.add_places(twin.content.places.iter().cloned());

@@ -155,7 +155,8 @@ impl Slots {
 
     /// Asks the engine which process serves a request.
     async fn instance(&self, body: &Map<String, Value>) -> anyhow::Result<Arc<Instance>> {
-        let (about, mut server) = (self.shared.server.describe().await?, self.shared.server.clone());
+        let about = self.shared.server.describe().await?;
+        let mut server = self.shared.server.clone();
         if about["role"] != "router" {
             return Ok(self.instance_of(server, Props::of(&about)?));
         }
@@ -189,7 +190,8 @@ impl Slots {
     /// Starts to load the blocks of a stored conversation into DRAM, also from other nodes and from the archive.
     pub fn preload(&self, tenant: &Arc<Tenant>, session: &str) {
         for instance in self.instances() {
-            let (tenant, session) = (Arc::clone(tenant), session.to_owned());
+            let tenant = Arc::clone(tenant);
+            let session = session.to_owned();
             tokio::spawn(async move {
                 let store = instance.binding(&tenant).await?.store(false).await?;
                 let call = Call::default().within(PRELOAD_TIMEOUT);

@@ -107,7 +107,8 @@ impl Binding {
     /// The engine does not report all its settings, so another probe means another configuration, and not a fault.
     async fn choose(&self) -> Result<Store> {
         let Self { tenant, identity, tolerance, .. } = self;
-        let (layout, call) = (layout_of(identity), Call::default());
+        let layout = layout_of(identity);
+        let call = Call::default();
         let stem = &identity.name[..identity.name.floor_char_boundary(MAX_STEM_BYTES)];
         let mut mismatch = None;
         for variant in 0..MAX_VARIANTS {
@@ -122,8 +123,8 @@ impl Binding {
             let Some(ProbeDistance { length, distance, tolerance, .. }) =
                 results.iter().find(|each| each.is_mismatch())
             else {
-                let (early, late) =
-                    (results[0].distance, results[1..].iter().map(|each| each.distance).reduce(f64::max));
+                let early = results[0].distance;
+                let late = results[1..].iter().map(|each| each.distance).reduce(f64::max);
                 let late = late.map(|late| format!(", and within {late:.4} at late positions")).unwrap_or_default();
                 let tenant = tenant.name.as_deref();
                 if let Some(cause) = mismatch {

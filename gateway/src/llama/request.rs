@@ -150,7 +150,8 @@ impl Visit {
 
     /// Returns where the slot must be cut first, so that the engine does not replace it with something that must not be reused.
     fn cut(&self) -> Option<usize> {
-        let (Request { instance, traits, prompt, .. }, content) = (&*self.request, &self.slot.known.content);
+        let Request { instance, traits, prompt, .. } = &*self.request;
+        let content = &self.slot.known.content;
         (instance.fears_swaps(traits, prompt) && content.may_be_swapped(prompt, traits.swaps))
             .then(|| common_length(&content.tokens, prompt))
     }
@@ -169,7 +170,8 @@ impl Visit {
     /// Restores what KVKeep has, if that is better than the slot's content. `None`: KVKeep is not available.
     async fn fill(&mut self, common: usize) -> Option<Landmarks> {
         let request = Arc::clone(&self.request);
-        let (binding, began) = (request.binding.as_ref()?, Instant::now());
+        let binding = request.binding.as_ref()?;
+        let began = Instant::now();
         // The engine must compute the last token, to get its logits.
         let reusable = &request.prompt[..request.prompt.len() - 1];
         let closest = request.instance.ledger.closest(self.slot.owner, reusable);
@@ -220,7 +222,8 @@ impl Visit {
     }
 
     fn is_worth(&self, store: &Store, stored: usize, branch: usize) -> bool {
-        let (Request { traits, prompt, .. }, Reuse { least, most }) = (&*self.request, self.reuse);
+        let Request { traits, prompt, .. } = &*self.request;
+        let Reuse { least, most } = self.reuse;
         // A restore that drops checkpoints is left out as long as the hit stays within a block of what is known.
         let margin = match traits.has_state() && least > 0 && !self.keeps_checkpoints(stored) {
             true if (stored..least + BLOCK_TOKENS).contains(&branch) => BLOCK_TOKENS,
@@ -238,7 +241,8 @@ impl Visit {
 
     /// A restore leaves hidden checkpoints in place, and the engine then drops those beyond it. Returns whether the others are right.
     fn keeps_checkpoints(&self, restored: usize) -> bool {
-        let (Request { traits, prompt, .. }, content) = (&*self.request, &self.slot.known.content);
+        let Request { traits, prompt, .. } = &*self.request;
+        let content = &self.slot.known.content;
         let common = common_length(&content.tokens, prompt);
         let is_on_path = restored < common || (restored == common && !content.may_have_checkpoint(common + 1));
         traits.checkpoints == Checkpoints::Hidden && common > 0 && (is_on_path || common == content.length())
@@ -247,8 +251,10 @@ impl Visit {
     /// Keeps as much as possible of the hit that a restore is about to replace, since a later prompt can branch before the restored state.
     async fn salvage(&mut self, store: &Store, restored: usize) -> Result<()> {
         let request = Arc::clone(&self.request);
-        let (Request { instance, traits, prompt, .. }, content) = (&*request, &self.slot.known.content);
-        let (hit, common) = (self.reuse.least, common_length(&content.tokens, prompt));
+        let Request { instance, traits, prompt, .. } = &*request;
+        let content = &self.slot.known.content;
+        let hit = self.reuse.least;
+        let common = common_length(&content.tokens, prompt);
         let opening = &prompt[..=hit];
         let loses_window = traits.window.is_some()
             && (BLOCK_TOKENS..content.length().min(restored - 1)).contains(&hit)
@@ -270,11 +276,14 @@ impl Visit {
 
     async fn restore(&mut self, store: &Store, found: &Found) -> Result<()> {
         let request = Arc::clone(&self.request);
-        let (Request { instance, traits, prompt, .. }, id) = (&*request, self.slot.id);
-        let (server, tokens) = (&instance.server, &prompt[..found.tokens]);
+        let Request { instance, traits, prompt, .. } = &*request;
+        let id = self.slot.id;
+        let server = &instance.server;
+        let tokens = &prompt[..found.tokens];
         let limit = store.compute_time(found.tokens - self.reuse.least) + request.lookups(LOAD_GRACE);
         self.slot.check_exclusive()?;
-        let (name, call) = (instance.folder.new_name(id), request.call().within(limit));
+        let name = instance.folder.new_name(id);
+        let call = request.call().within(limit);
         let loaded = tokio::time::timeout(limit, store.load(tokens, found, name.create()?, &call)).await;
         loaded.with_context(|| format!("{} tokens were not loaded within {limit:?}", found.tokens))??;
         self.salvage(store, found.tokens).await?;
@@ -311,7 +320,8 @@ impl Visit {
     }
 
     async fn plan(&self, mut at: Landmarks, body: &Map<String, Value>) -> Itinerary {
-        let (Request { instance, traits, prompt, .. }, content) = (&*self.request, &self.slot.known.content);
+        let Request { instance, traits, prompt, .. } = &*self.request;
+        let content = &self.slot.known.content;
         if prompt.len() >= at.stored + STATE_EVERY || at.blocks > at.stored || at.branch > at.stored + BLOCK_TOKENS {
             at.questions = question_starts(&instance.server, body, prompt).await;
         }
@@ -330,7 +340,8 @@ impl Visit {
 
     /// Has the engine compute the prompt up to `length`.
     async fn compute(&mut self, length: usize, adapters: Option<&Value>) -> Result<()> {
-        let (Request { instance, traits, prompt, .. }, content) = (&*self.request, &self.slot.known.content);
+        let Request { instance, traits, prompt, .. } = &*self.request;
+        let content = &self.slot.known.content;
         let reuses = Some(self.slot.is_own() && self.reuse.most > 0);
         let options = Prefill { reuses, reports_batches: traits.has_state(), adapters };
         let done = instance.server.prefill(self.slot.id, &prompt[..length], &options).await?;

@@ -76,7 +76,8 @@ struct Snapshot {
 impl Visit {
     /// Returns when the engine has written the slot's file. Storing it continues in the background.
     pub async fn save(&mut self, ticket: Ticket) {
-        let (request, occasion) = (Arc::clone(&self.request), self.occasion);
+        let request = Arc::clone(&self.request);
+        let occasion = self.occasion;
         match self.snapshot().await {
             Ok(Some((binding, store, snapshot))) => drop(tokio::spawn(async move {
                 if let Err(error) = request.store(&binding, store, snapshot, occasion, ticket).await {
@@ -127,14 +128,15 @@ impl Visit {
         let status = instance.server.slots().await.into_iter().nth(self.slot.id);
         let (task, generated) = status.map_or((None, None), |status| (status.task, status.generated));
         // The engine may still be generating for a client that has left.
-        let (before, generated) =
-            (&self.slot.known.content, self.usage.generated.or(generated).filter(|_| is_finished));
+        let before = &self.slot.known.content;
+        let generated = self.usage.generated.or(generated).filter(|_| is_finished);
         let (content, saved) = if let Some(files) = &traits.files {
             let Some(saved) = read_slot(instance, files, &self.slot).await? else {
                 ensure!(!is_finished, "the engine has emptied the slot first: start it with --parallel N");
                 return Ok(None);
             };
-            let (tokens, common) = (&saved.file.tokens[..], common_length(&saved.file.tokens, prompt));
+            let tokens = &saved.file.tokens[..];
+            let common = common_length(&saved.file.tokens, prompt);
             if !is_finished && *before.tokens == *tokens {
                 (before.clone().showing(&saved, traits), (common == tokens.len()).then_some(saved))
             } else if !is_finished && prompt.is_empty() {
@@ -162,7 +164,8 @@ impl Visit {
             }
         } else {
             let seen = if is_finished { prompt.len() } else { common_length(&before.tokens, prompt) };
-            let (context, generated) = (instance.props.context, generated.filter(|_| seen > 0));
+            let context = instance.props.context;
+            let generated = generated.filter(|_| seen > 0);
             let unseen =
                 generated.filter(|count| seen + count < context).map_or(context, |count| count.saturating_sub(1));
             (Content { tokens: prompt[..seen].into(), unseen, ..Content::default() }, None)
@@ -241,7 +244,8 @@ impl Request {
         tokens: Vec<u32>,
         keys: &SavedKeys,
     ) -> Result<()> {
-        let (sessions, call) = (store.namespace().sessions(), Call::default().within(CALL_TIMEOUT));
+        let sessions = store.namespace().sessions();
+        let call = Call::default().within(CALL_TIMEOUT);
         let conversation = Conversation::new(tokens, keys.blocks.clone(), BLOCK_TOKENS as u32);
         let mut options = SaveOptions::default();
         options.replace = !session.keeps_branches;

@@ -51,7 +51,8 @@ pub struct Seating<'a> {
 
 /// Has the engine write a slot. `None`: it is empty.
 pub async fn read_slot(instance: &Instance, files: &Files, slot: &Reservation) -> Result<Option<Dissection>> {
-    let (file, files) = (saved_file(&instance.server, slot, instance.folder.new_name(slot.id)).await?, files.clone());
+    let file = saved_file(&instance.server, slot, instance.folder.new_name(slot.id)).await?;
+    let files = files.clone();
     spawn_blocking(move || file.map(|file| files.open(file)).transpose()).await?
 }
 
@@ -204,7 +205,8 @@ impl Seating<'_> {
 
     /// Returns who may reuse what the engine has shown, and what is known of its past.
     fn recognize(&self, slot: &Reservation, saved: &Dissection, was_used: bool) -> (Option<u128>, Content) {
-        let (tokens, record) = (&saved.file.tokens[..], slot.known.record);
+        let tokens = &saved.file.tokens[..];
+        let record = slot.known.record;
         if !was_used && *slot.known.content.tokens == *tokens {
             return (record.and_then(|record| record.owner), slot.known.content.clone());
         }

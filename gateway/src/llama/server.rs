@@ -109,8 +109,8 @@ impl Server {
     fn route(&self, path: &str, may_load: bool) -> String {
         let Some(model) = &self.model else { return path.to_owned() };
         let model = form_urlencoded::byte_serialize(model.as_bytes()).collect::<String>().replace('+', "%20");
-        let (separator, rest) =
-            (if path.contains('?') { '&' } else { '?' }, if may_load { "" } else { "&autoload=false" });
+        let separator = if path.contains('?') { '&' } else { '?' };
+        let rest = if may_load { "" } else { "&autoload=false" };
         format!("{path}{separator}model={model}{rest}")
     }
 
@@ -225,8 +225,8 @@ impl Server {
             event["prompt_progress"]["cache"].as_u64().is_some_and(|found| found < cached as u64)
         };
         let call = async {
-            let (mut reply, mut first) =
-                (self.engine.accepted(self.send("/completion", body).await?).await?, Vec::new());
+            let mut reply = self.engine.accepted(self.send("/completion", body).await?).await?;
+            let mut first = Vec::new();
             while let Some(chunk) = next_chunk(&mut reply).await? {
                 first.extend(chunk.iter().take(MAX_EVENT_BYTES - first.len()));
                 if String::from_utf8_lossy(&first).lines().any(is_miss) {

@@ -48,7 +48,8 @@ fn values_of(kind: u32, bytes: &[u8]) -> Result<Vec<f32>> {
 }
 
 fn planes_of((planes, tokens, block): Excerpt<'_>) -> Result<Vec<Vec<f32>>> {
-    let (mut values, mut rest) = (Vec::new(), &block[..]);
+    let mut values = Vec::new();
+    let mut rest = &block[..];
     for plane in planes {
         let bytes;
         (bytes, rest) = rest.split_at(plane.token_bytes() * tokens);

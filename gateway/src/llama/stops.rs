@@ -76,7 +76,8 @@ impl Itinerary {
         if traits.checkpoints == Checkpoints::Essential {
             return plan;
         }
-        let (end, common) = (prompt.len().saturating_sub(OPENING_TOKENS), common_length(&content.tokens, prompt));
+        let end = prompt.len().saturating_sub(OPENING_TOKENS);
+        let common = common_length(&content.tokens, prompt);
         // Newer builds do not continue a window until it is full.
         let unfilled = traits.window.filter(|window| window.is_trimmed).and_then(|window| window.size).unwrap_or(0);
         // A stop must not make the engine return to an earlier checkpoint.

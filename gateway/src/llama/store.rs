@@ -109,7 +109,8 @@ pub struct Store {
 
 impl Store {
     pub fn new(namespace: Namespace, identity: Arc<Identity>, owner: &str, lookup_timeout: Duration) -> Self {
-        let (server_epoch, max_bytes) = (namespace.client().server_epoch(), part_bytes(&identity.geometry));
+        let server_epoch = namespace.client().server_epoch();
+        let max_bytes = part_bytes(&identity.geometry);
         let (root, doubtful_root) = match identity.traits.window.is_some_and(|window| window.is_trimmed) {
             true => (format!("{owner}/2"), Some(owner.to_owned())),
             false => (owner.to_owned(), None),
@@ -170,7 +171,8 @@ impl Store {
     }
 
     async fn find_under(&self, root: &str, tokens: &[u32], beyond: usize, call: &Call) -> Result<Found> {
-        let (keys, began) = (Keys::new(root, tokens), Instant::now());
+        let keys = Keys::new(root, tokens);
+        let began = Instant::now();
         let prefix = self.in_time(self.parts.stored_prefix(&keys.blocks, &self.for_lookup(call))).await?;
         let blocks = prefix.as_ref().map_or(0, |prefix| prefix.prefix_blocks as usize * BLOCK_TOKENS);
         let usable = if self.identity.geometry.has_state { 0 } else { blocks };
@@ -223,7 +225,8 @@ impl Store {
             self.namespace().remove(&[keys.end(tokens.len())], call).await?;
             bail!(MAY_BE_SPOILED);
         }
-        let (target, whole) = (Arc::clone(&file), keys.blocks.len() * BLOCK_TOKENS);
+        let target = Arc::clone(&file);
+        let whole = keys.blocks.len() * BLOCK_TOKENS;
         spawn_blocking(move || target.write_blocks(whole, &[target.shorten(&rest, target.tokens.len() - whole)?]))
             .await??;
         let token_bytes = self.identity.geometry.token_bytes();

@@ -86,7 +86,8 @@ impl Table {
     /// Returns the slots that are idle at this moment.
     pub fn try_reserve(self: &Arc<Self>, owner: u128, is_overdue: bool) -> Vec<Reservation> {
         let mut slots = self.slots.lock();
-        let (mut idle, mut taken) = (Vec::new(), None);
+        let mut idle = Vec::new();
+        let mut taken = None;
         for id in (0..slots.len()).filter(|id| slots[*id].0 == Phase::Idle) {
             match self.folder.lock_file(id).and_then(|file| Ok((file.try_lock()?, file))) {
                 Ok((true, file)) => idle.push((id, Access::Locked(file))),

@@ -44,7 +44,9 @@ fn random_tokens(count: usize) -> Vec<u32> {
 
 impl Trial<'_> {
     pub async fn run(&self) -> Result<Traits> {
-        let (server, id, prompt) = (self.server, self.slot.id, random_tokens(SAMPLE_TOKENS + 1));
+        let server = self.server;
+        let id = self.slot.id;
+        let prompt = random_tokens(SAMPLE_TOKENS + 1);
         // This moves what the slot contains to the engine's prompt cache.
         server.recall(None, &[], SAMPLE_TOKENS).await?;
         let first = server
@@ -115,7 +117,8 @@ impl Trial<'_> {
 
     /// Displaces `prompt` from the slot, and sees from which contents it returns.
     async fn swaps(&self, prompt: &[u32]) -> Result<Swaps> {
-        let (longer, half) = ([prompt, &prompt[..1]].concat(), prompt.len() / 2 + 1);
+        let longer = [prompt, &prompt[..1]].concat();
+        let half = prompt.len() / 2 + 1;
         self.cached(&[128, 128]).await?;
         if self.cached(&longer).await? == 0 {
             // A small prompt cache may have had no room for the checkpoints, of which so short a prompt has none.
@@ -155,7 +158,8 @@ impl Trial<'_> {
         if !files.geometry.has_state {
             return Ok(());
         }
-        let (tokens, is_window) = (random_tokens(8), files.states.window_bytes().is_some());
+        let tokens = random_tokens(8);
+        let is_window = files.states.window_bytes().is_some();
         let watched = Prefill { reuses: Some(false), reports_batches: true, adapters: None };
         let batches = self.server.prefill(self.slot.id, &tokens, &watched).await?.batches;
         traits.checkpoints = match sample.checkpoints.last() {
@@ -198,9 +202,11 @@ impl Trial<'_> {
         prompt: &[u32],
         continued: usize,
     ) -> Result<()> {
-        let (name, source) = (self.folder.probe_name(self.slot.id), &sample.file);
+        let name = self.folder.probe_name(self.slot.id);
+        let source = &sample.file;
         block_in_place(|| {
-            let (tokens, cells) = (source.tokens.clone(), source.cells.clone());
+            let tokens = source.tokens.clone();
+            let cells = source.cells.clone();
             let file = SlotFile::create(name.create()?, &files.geometry, tokens, cells, source.state_bytes())?;
             file.write_blocks(0, &[Bytes::from(source.read_blocks(0..SAMPLE_TOKENS, SAMPLE_TOKENS)?.concat())])?;
             file.write_state(0, &source.read_state(0, usize::MAX)?)
@@ -251,7 +257,8 @@ impl Trial<'_> {
         limit: usize,
         trims: bool,
     ) -> Result<Option<usize>> {
-        let (mut inside, mut outside) = (1, WINDOWS.0.min(limit));
+        let mut inside = 1;
+        let mut outside = WINDOWS.0.min(limit);
         while self.reaches(files, sample, outside, trims).await? {
             if outside == limit {
                 return Ok(trims.then_some(self.props.context));

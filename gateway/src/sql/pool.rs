@@ -164,7 +164,8 @@ impl Pool {
 
     async fn run(self: &Arc<Self>, mode: Mode, work: Work) -> Result<()> {
         let writer = if mode == Mode::Read { None } else { Some(acquire(&self.writers).await?) };
-        let (permits, this) = ((writer, acquire(&self.connections).await?), Arc::clone(self));
+        let permits = (writer, acquire(&self.connections).await?);
+        let this = Arc::clone(self);
         let attempts = move || {
             let _permits = permits;
             let may_borrow = this.reserve.is_some() || mode == Mode::WriteWithReserve;

@@ -21,7 +21,8 @@ const LAST: u32 = 1 << 31;
 
 /// Cuts a record, which must not be empty, into frames.
 pub fn encode(record: &[u8]) -> impl Iterator<Item = Vec<u32>> {
-    let (number, count) = (rand::random::<[u32; 2]>(), record.len().div_ceil(FRAME_BYTES));
+    let number = rand::random::<[u32; 2]>();
+    let count = record.len().div_ceil(FRAME_BYTES);
     record.chunks(FRAME_BYTES).enumerate().map(move |(index, bytes)| {
         let last = if index + 1 == count { LAST } else { 0 };
         let words = bytes.chunks(4).map(|bytes| {
@@ -35,7 +36,8 @@ pub fn encode(record: &[u8]) -> impl Iterator<Item = Vec<u32>> {
 
 /// Returns the complete records in the order of their last frames. `None`: the words are not frames of this version.
 pub fn decode(mut words: &[u32]) -> Option<Vec<Vec<u8>>> {
-    let (mut records, mut begun) = (Vec::new(), HashMap::<_, Vec<u8>>::new());
+    let mut records = Vec::new();
+    let mut begun = HashMap::<_, Vec<u8>>::new();
     while !words.is_empty() {
         let (&[MAGIC, low, high, size], rest) = words.split_first_chunk()? else { return None };
         let len = (size & !LAST) as usize;
@@ -68,7 +70,8 @@ mod tests {
 
     #[test]
     fn writers_may_alternate_and_die() {
-        let (long, short) = (record(FRAME_BYTES + 9), record(7));
+        let long = record(FRAME_BYTES + 9);
+        let short = record(7);
         let [a, dead, b] = [&long, &long, &short].map(|record| encode(record).collect::<Vec<_>>());
         let words = [&a[0][..], &dead[0], &b[0], &a[1]].concat();
         assert_eq!(decode(&words), Some(vec![short, long]));

@@ -130,7 +130,9 @@ impl History {
         if self.conversation.is_some() {
             return self.visible(0..response.first_output).collect();
         }
-        let (own, mut ranges, mut child) = (response.items.start..response.first_output, Vec::new(), response);
+        let own = response.items.start..response.first_output;
+        let mut ranges = Vec::new();
+        let mut child = response;
         // A parent precedes its child, so the walk ends even in a log that somebody has edited.
         while let Some(parent) = self.parent_of(child).filter(|parent| parent.items.start < child.items.start) {
             ranges.push(parent.items.clone());

@@ -27,7 +27,8 @@ impl LogListing {
     }
 
     pub async fn next(&mut self) -> Result<Option<Vec<LogId>>> {
-        let (sessions, call) = (&self.logs.sessions, Call::default().within(PAGE_TIMEOUT));
+        let sessions = &self.logs.sessions;
+        let call = Call::default().within(PAGE_TIMEOUT);
         if let Some(token) = self.in_cluster.take() {
             let page = sessions.list_page(&ListSessions::default(), &token, 0, &call).await?;
             self.in_cluster = Some(page.next_page_token).filter(|token| !token.is_empty());

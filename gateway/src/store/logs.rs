@@ -61,7 +61,8 @@ impl Logs {
 
     /// Ends all writing to a log. Returns its records, and the rest of its time to live.
     pub async fn close(&self, id: LogId, memory: &Reservation) -> Result<Option<(Vec<Record>, Option<Duration>)>> {
-        let (name, call) = (id.to_string(), Call::default().within(MAX_WAIT));
+        let name = id.to_string();
+        let call = Call::default().within(MAX_WAIT);
         let Some((records, words)) = self.records(id, memory).await? else { return Ok(None) };
         let Some(session) = if_known(self.sessions.get(&name, &call).await)? else { return Ok(None) };
         let length = match if_known(self.sessions.close(&name, &call).await) {
@@ -79,7 +80,8 @@ impl Logs {
 
     /// Also returns the number of their words.
     async fn records(&self, id: LogId, memory: &Reservation) -> Result<Option<(Vec<Record>, u64)>> {
-        let (name, call) = (id.to_string(), Call::default().within(MAX_WAIT).uncounted());
+        let name = id.to_string();
+        let call = Call::default().within(MAX_WAIT).uncounted();
         // Unlike `get`, this brings a session back from the archive, and unlike `open`, it creates none.
         let restoring = async { self.sessions.restore(&name, &Restore::default(), &call).await?.finish().await };
         let restored = match restoring.await {
@@ -112,9 +114,11 @@ impl Logs {
 
     /// Creates a log with its first record. Returns when that is durable.
     pub async fn create(&self, id: LogId, ttl: Option<Duration>, record: &Record) -> Result<()> {
-        let (logs, record) = (self.clone(), encode(record)?);
+        let logs = self.clone();
+        let record = encode(record)?;
         uninterrupted(async move {
-            let (name, call) = (id.to_string(), Call::default());
+            let name = id.to_string();
+            let call = Call::default();
             let open = OpenSession { durability: Some(Durability::Durable), ttl, ..OpenSession::default() };
             let session = logs.sessions.open_unused(&name, &open, &call).await?;
             let written = logs.write(id, 0, &record).await;
@@ -128,7 +132,10 @@ impl Logs {
 
     /// Adds a record after those of `log` and of other writers. Returns when it is durable.
     pub async fn append(&self, log: &Log, record: &Record) -> Result<()> {
-        let (logs, id, words, record) = (self.clone(), log.id, log.words, encode(record)?);
+        let logs = self.clone();
+        let id = log.id;
+        let words = log.words;
+        let record = encode(record)?;
         uninterrupted(async move { logs.write(id, words, &record).await }).await
     }
 
@@ -138,10 +145,12 @@ impl Logs {
     }
 
     async fn write(&self, id: LogId, mut words: u64, record: &[u8]) -> Result<()> {
-        let (name, call) = (id.to_string(), Call::default());
+        let name = id.to_string();
+        let call = Call::default();
         let deleted = || ApiError::not_found("Conversation", &name);
         for frame in frames::encode(record) {
-            let (mut append, until) = (Append { token_ids: frame, ..Append::default() }, Instant::now() + MAX_WAIT);
+            let mut append = Append { token_ids: frame, ..Append::default() };
+            let until = Instant::now() + MAX_WAIT;
             loop {
                 append.from_token = words;
                 let error = match self.sessions.append(&name, &append, &call).await {

@@ -63,7 +63,8 @@ impl SessionStore {
 
     /// Refuses to add to a history that has reached its limit. It stays readable.
     fn check_growth(&self, log: &Log) -> Result<()> {
-        let (bytes, limit) = (log.bytes(), self.max_history_bytes);
+        let bytes = log.bytes();
+        let limit = self.max_history_bytes;
         if bytes < limit {
             return Ok(());
         }
@@ -155,7 +156,8 @@ impl Conversations for SessionStore {
     }
 
     async fn referenced(&self, access: &Access, ids: Vec<String>) -> Result<(Vec<Item>, Vec<Key>)> {
-        let (ids, mut found) = (HashSet::<_>::from_iter(ids), Vec::new());
+        let ids = HashSet::<_>::from_iter(ids);
+        let mut found = Vec::new();
         for id in ids.iter().map(|id| LogId::of_member(id)).collect::<HashSet<_>>() {
             let Some((_, log)) = read(access, id).await? else { continue };
             let is_wanted = |item: &&Item| ids.contains(&item.id) && LogId::of_member(&item.id) == id;
@@ -187,7 +189,8 @@ impl Conversations for SessionStore {
     }
 
     async fn begin(&self, access: &Access, turn: Opening) -> Result<Lineage> {
-        let (writes, Opening { continues, input, is_stored, .. }) = (turn.writes(), turn);
+        let writes = turn.writes();
+        let Opening { continues, input, is_stored, .. } = turn;
         if let Some(id) = continues.log() {
             self.cache.preload(&access.tenant, &CacheSession::stored(id.to_string(), None));
         }
@@ -211,7 +214,9 @@ impl Conversations for SessionStore {
         }
         let ttl = self.response_ttl.filter(|_| !matches!(continues, Continues::Conversation(_)));
         let session = CacheSession { needs_server: true, ..CacheSession::stored(id.to_string(), ttl) };
-        let (cache, tenant, logs) = (Arc::clone(&self.cache), Arc::clone(&access.tenant), OnceCell::new_with(logs));
+        let cache = Arc::clone(&self.cache);
+        let tenant = Arc::clone(&access.tenant);
+        let logs = OnceCell::new_with(logs);
         let writer = LogWriter { cache, tenant, logs, id, extended, continues, is_stored, ttl };
         Ok(Lineage { sessions: Some([session.clone(), session]), writer: Some(Box::new(writer)), ..lineage })
     }
@@ -224,7 +229,8 @@ impl TurnWriter for LogWriter {
     }
 
     async fn commit(&self, turn: Arc<Finished>) -> Result<String> {
-        let (written, session) = (self.write(&turn).await, self.id.to_string());
+        let written = self.write(&turn).await;
+        let session = self.id.to_string();
         // The conversation was deleted during the answer, whose end makes the engine store its session again.
         if written.as_ref().is_err_and(ApiError::is_not_found) {
             self.cache.forget(&self.tenant, &session).await;
@@ -239,8 +245,10 @@ impl LogWriter {
     }
 
     async fn write(&self, turn: &Finished) -> Result<()> {
-        let (logs, (history, input)) = (self.logs().await?, turn.items.split_at(turn.first_input));
-        let (input, output) = (input.to_vec(), turn.output.clone());
+        let logs = self.logs().await?;
+        let (history, input) = turn.items.split_at(turn.first_input);
+        let input = input.to_vec();
+        let output = turn.output.clone();
         let mut head = Box::new(ResponseHead {
             id: turn.id.clone(),
             parent: None,

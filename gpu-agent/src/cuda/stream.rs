@@ -65,7 +65,8 @@ impl CudaStream {
     /// # Errors
     /// `Io` if the driver refuses; `Unavailable` if the GPU has failed.
     pub fn new(entered: &Entered) -> Result<Self> {
-        let (mut stream, driver_version) = (null_mut(), version()?);
+        let mut stream = null_mut();
+        let driver_version = version()?;
         // SAFETY: see the module.
         check("cuStreamCreate", unsafe { sys::cuStreamCreate(&mut stream, NON_BLOCKING) })?;
         Ok(Self {
@@ -180,13 +181,18 @@ impl CudaStream {
     unsafe fn submit_batch(&self, runs: &[CopyRun]) -> CudaCode {
         let (mut to, mut from, mut bytes): (Vec<_>, Vec<_>, Vec<_>) =
             runs.iter().map(|run| (run.to, run.from, run.bytes)).collect();
-        let (to, from, bytes, count) = (to.as_mut_ptr(), from.as_mut_ptr(), bytes.as_mut_ptr(), runs.len());
+        let to = to.as_mut_ptr();
+        let from = from.as_mut_ptr();
+        let bytes = bytes.as_mut_ptr();
+        let count = runs.len();
         // SAFETY: all fields are numbers, and 0 is valid for each of them.
         let mut attributes: sys::CUmemcpyAttributes = unsafe { std::mem::zeroed() };
         attributes.srcAccessOrder = sys::CUmemcpySrcAccessOrder::CU_MEMCPY_SRC_ACCESS_ORDER_STREAM;
         // Otherwise, the driver may copy with kernels that compete with the model's.
         attributes.flags = sys::COPY_OVERLAPS_WITH_COMPUTE;
-        let (mut first_copy, mut failed_copy, stream) = (0, 0, self.handle.raw());
+        let mut first_copy = 0;
+        let mut failed_copy = 0;
+        let stream = self.handle.raw();
         // SAFETY: the three lists have `count` entries, and the driver reads them before it returns. The caller promises the rest.
         unsafe {
             if self.driver_version >= (13, 0) {

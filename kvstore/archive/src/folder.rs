@@ -39,7 +39,8 @@ impl Listing {
                 stored_ms: stored.as_millis() as u64,
             });
         } else if metadata.is_dir() && path.split('/').count() < MAX_DEPTH {
-            let (start, mut entries) = (self.start.clone().unwrap_or_default(), Vec::new());
+            let start = self.start.clone().unwrap_or_default();
+            let mut entries = Vec::new();
             for entry in fs::read_dir(file)? {
                 let name = entry?.file_name();
                 let path = format!("{path}/{}", name.to_string_lossy().escape_debug());
@@ -87,7 +88,8 @@ impl ArchiveFolder {
 
     /// Returns the paths directly in [`ROOT`].
     pub async fn subfolders(&self) -> std::io::Result<Vec<String>> {
-        let (mut entries, mut paths) = (tokio::fs::read_dir(self.path.join(ROOT)).await?, Vec::new());
+        let mut entries = tokio::fs::read_dir(self.path.join(ROOT)).await?;
+        let mut paths = Vec::new();
         while let Some(entry) = entries.next_entry().await? {
             paths.push(format!("{ROOT}/{}", entry.file_name().to_string_lossy()));
         }

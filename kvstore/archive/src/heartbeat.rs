@@ -60,8 +60,8 @@ impl Heartbeats {
             found = found.max(highest().await?);
         }
         let Some((term, stored_ms)) = found else { return Ok(None) };
-        let (mut download, mut bytes) =
-            (self.0.get(&Heartbeat { term, ..Default::default() }.path(), None).await?, Vec::new());
+        let mut download = self.0.get(&Heartbeat { term, ..Default::default() }.path(), None).await?;
+        let mut bytes = Vec::new();
         download.read(download.object_bytes.min(MAX_BYTES) as usize, &mut bytes).await?;
         Ok(Some(Heartbeat { term, stored_ms, ..serde_json::from_slice(&bytes).unwrap_or_default() }))
     }

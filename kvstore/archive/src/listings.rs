@@ -85,7 +85,8 @@ impl Archive {
     /// # Errors
     /// If a request fails. The heads that were read until then stay in the inventory.
     pub async fn refresh(&self, folder: Scope, urgency: Urgency) -> Result<FolderHold> {
-        let (mut hold, began) = (self.hold(folder), self.runtime.now());
+        let mut hold = self.hold(folder);
+        let began = self.runtime.now();
         let listing = self.bucket.list(&folder.to_string(), urgency).await?;
         self.follow_folder(&mut hold, &listing, began, urgency).await.map(|()| hold)
     }
@@ -122,7 +123,9 @@ impl Archive {
     /// # Errors
     /// As [`Self::refresh`].
     pub async fn refresh_all(&self) -> Result<Option<ArchivePage>> {
-        let (began, objects, urgency) = (self.runtime.now(), self.config.listed_objects as usize, Urgency::Background);
+        let began = self.runtime.now();
+        let objects = self.config.listed_objects as usize;
+        let urgency = Urgency::Background;
         let list = || self.bucket.list_page(ROOT, Listing::new(None, objects), urgency);
         let (mut listing, second) = futures_util::future::try_join(list(), list()).await?;
         listing.objects = ListedObject::union(listing.objects, second.objects);
@@ -300,7 +303,8 @@ mod tests {
     #[test]
     fn a_reader_of_the_inventory_can_ask_about_folders_while_one_is_forgotten() {
         let folder = tempfile::tempdir().unwrap();
-        let (url, record) = (folder.path().join("archive"), folder.path().join("record"));
+        let url = folder.path().join("archive");
+        let record = folder.path().join("record");
         let bucket = ArchiveBucket::open(url.to_str().unwrap(), 1, &record).unwrap();
         let archive = Archive::new(&ArchiveSection::default(), bucket, None, Box::new(|_, _| Vec::new()));
         let mut name = ObjectName::default();

@@ -46,7 +46,8 @@ impl Receipt {
 
     fn parse(listed: &ListedObject) -> Option<Self> {
         let [_, namespace, session, uid, written_ms] = fields(&listed.path)[..] else { return None };
-        let (namespace, session) = (NameHash::parse(namespace)?, NameHash::parse(session)?);
+        let namespace = NameHash::parse(namespace)?;
+        let session = NameHash::parse(session)?;
         let copy = CopyId { namespace, session, uid: u64::from_str_radix(uid, 16).ok()? };
         Some(Self { copy, written_ms: written_ms.parse().ok()?, stored_ms: listed.stored_ms })
     }
@@ -90,7 +91,8 @@ pub struct RemovalMark {
 impl RemovalMark {
     fn parse(listed: &ListedObject) -> Option<Self> {
         let [_, namespace, cluster, term, removed_ms, ref rest @ ..] = fields(&listed.path)[..] else { return None };
-        let (namespace, cluster) = (NameHash::parse(namespace)?, u64::from_str_radix(cluster, 16).ok()?);
+        let namespace = NameHash::parse(namespace)?;
+        let cluster = u64::from_str_radix(cluster, 16).ok()?;
         Some(Self {
             namespace,
             cluster,
@@ -247,7 +249,8 @@ mod tests {
     #[test]
     fn marks_keep_their_paths() {
         let copy = CopyId { namespace: NameHash([0x11; 16]), session: NameHash([0x22; 16]), uid: 10 };
-        let (namespace, session) = ("1".repeat(32), "2".repeat(32));
+        let namespace = "1".repeat(32);
+        let session = "2".repeat(32);
         let listed = |mark: &dyn fmt::Display, path: String| {
             assert_eq!(mark.to_string(), path);
             ListedObject { path, bytes: 0, stored_ms: 0 }

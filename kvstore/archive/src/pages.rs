@@ -121,7 +121,8 @@ mod tests {
         }
         paths.sort();
         for most in 1..=paths.len() {
-            let (mut after, mut all) = (None, Vec::new());
+            let mut after = None;
+            let mut all = Vec::new();
             loop {
                 let mut page = Listing::new(after, most);
                 for path in &paths {

@@ -106,7 +106,9 @@ impl Archive {
     pub async fn look(&self, folder: Scope, uid: Option<u64>, urgency: Urgency) -> Result<SessionFolder> {
         let is_credulous = self.runtime.omits(Precaution::SecondObservation);
         for _ in 0..MAX_LOOKS {
-            let (mut hold, began, path) = (self.hold(folder), self.runtime.now(), folder.to_string());
+            let mut hold = self.hold(folder);
+            let began = self.runtime.now();
+            let path = folder.to_string();
             let (listing, (mut receipts, _)) = try_join(
                 self.bucket.list_twice(&path, urgency),
                 self.marks.certain_receipts(Some(folder), None, urgency),

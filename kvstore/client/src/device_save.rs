@@ -35,13 +35,15 @@ pub(crate) async fn save_chunk(
     put: &Put<MemorySlice>,
     mut blocks: Range<usize>,
 ) -> Result<Vec<PartOutcome>> {
-    let (shared, mut call) = (&namespace.client.shared, state.rest());
+    let shared = &namespace.client.shared;
+    let mut call = state.rest();
     if call.request_id.as_bytes().is_empty() {
         // The server would take the reserves of two calls without an id for a repetition, and grant both.
         call.request_id = RequestId::new(format!("save-{:016x}", rand::random::<u64>()).as_bytes())?;
     }
     let mut save = ChunkSave { namespace, state, put, tries: shared.begin(&call), call };
-    let (parts, mut outcomes) = (save.parts_in(blocks.clone()), Vec::new());
+    let parts = save.parts_in(blocks.clone());
+    let mut outcomes = Vec::new();
     while !blocks.is_empty() {
         let asked = blocks.start..blocks.start + blocks_of_call(&put.blocks[blocks.clone()], &shared.hello());
         match save.step_in_turn(asked).await {
@@ -78,7 +80,8 @@ impl Drop for ReleasedAtEnd<'_> {
         if self.1 != v1::ReleaseRequest::default()
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
-            let (client, request) = (self.0.clone(), std::mem::take(&mut self.1));
+            let client = self.0.clone();
+            let request = std::mem::take(&mut self.1);
             runtime.spawn(async move { client.post(request, &Call::default()).await });
         }
     }
@@ -91,7 +94,8 @@ impl ChunkSave<'_> {
 
     /// The saves of a GPU together can need more reservations than the server allows. A throttled one is repeated while no other runs.
     async fn step_in_turn(&self, asked: Range<usize>) -> Result<(usize, Vec<PartOutcome>)> {
-        let (DeviceCall { staged, until, .. }, late) = (self.state, |_| Error::late(METHOD));
+        let DeviceCall { staged, until, .. } = self.state;
+        let late = |_| Error::late(METHOD);
         let taking = staged.take(Direction::Save, &self.namespace.client.shared.cancel_flags);
         let chunk = Arc::new(timeout_at(*until, taking).await.map_err(late)??);
         let together = timeout_at(*until, staged.reserving.read()).await.map_err(late)?;
@@ -108,7 +112,8 @@ impl ChunkSave<'_> {
 
     /// Saves as many of the blocks as the server grants. Returns their number and results.
     async fn step(&self, chunk: &Arc<StagingChunk>, asked: Range<usize>) -> Result<(usize, Vec<PartOutcome>)> {
-        let (client, blocks) = (&self.namespace.client, &self.put.blocks[asked.clone()]);
+        let client = &self.namespace.client;
+        let blocks = &self.put.blocks[asked.clone()];
         let sizes = Vec::from_iter(blocks.iter().flat_map(|block| &block.parts).map(|part| part.data.len()));
         let (reply, borrowed) = self.reserve(&asked, &sizes).await?;
         let lease_ids = Vec::from_iter((reply.lease_id != 0).then_some(reply.lease_id));
@@ -116,7 +121,8 @@ impl ChunkSave<'_> {
         let reservation_ids = reserved.iter().map(|part| part.reservation_id).collect();
         let mut held = ReleasedAtEnd(client, v1::ReleaseRequest { lease_ids, reservation_ids, ..Default::default() });
 
-        let (places, first_part) = (chunk.slices(sizes.iter().copied()), self.parts_in(0..asked.start));
+        let places = chunk.slices(sizes.iter().copied());
+        let first_part = self.parts_in(0..asked.start);
         let needed = Vec::from_iter(reserved.iter().filter_map(|part| Some((part.outcome, part.data?))));
         let copies = needed.iter().map(|&(n, on_device)| StagedPart {
             on_device,
@@ -151,7 +157,8 @@ impl ChunkSave<'_> {
     }
 
     async fn reserve(&self, asked: &Range<usize>, sizes: &[u64]) -> Result<(v1::ReserveReply, Arc<BorrowedSlots>)> {
-        let (shared, mut slots) = (&self.namespace.client.shared, self.state.staged.borrower(Direction::Save));
+        let shared = &self.namespace.client.shared;
+        let mut slots = self.state.staged.borrower(Direction::Save);
         let mut connection = shared.connection().await?;
         let left = self.tries.left(METHOD)?;
         let reserve = self.namespace.reserve_request(self.put, asked, self.call.to_proto(left));

@@ -36,8 +36,10 @@ pub(crate) async fn put_on_loan(
     put: &Put<MemorySlice>,
     call: &Call,
 ) -> (usize, Vec<PartOutcome>) {
-    let (client, shared) = (&namespace.client, &namespace.client.shared);
-    let (mut done, mut outcomes) = (0, Vec::new());
+    let client = &namespace.client;
+    let shared = &namespace.client.shared;
+    let mut done = 0;
+    let mut outcomes = Vec::new();
     let present = ReleasedAtEnd(client, v1::ReleaseRequest::default());
     let mut lent = LentPut { namespace, put, call, tries: shared.begin(call), present, uncommitted: Vec::new() };
     while done < put.blocks.len() && lent.is_allowed().await {
@@ -120,14 +122,17 @@ impl LentPut<'_> {
 
     /// Stores as many of the blocks from `first` on as the server grants. `None`: it has not lent their slots.
     async fn step(&mut self, first: usize) -> Result<Option<(usize, Vec<PartOutcome>)>> {
-        let (shared, blocks) = (&self.namespace.client.shared, &self.put.blocks[first..]);
-        let (hello, mut bytes) = (shared.hello(), 0);
+        let shared = &self.namespace.client.shared;
+        let blocks = &self.put.blocks[first..];
+        let hello = shared.hello();
+        let mut bytes = 0;
         let fit = blocks.iter().take_while(|block| {
             bytes += block.byte_count();
             bytes <= hello.max_reserve_bytes / RESERVE_SHARE
         });
         let asked = first..first + blocks_of_call(&blocks[..fit.count()], &hello);
-        let (left, mut connection) = (self.tries.left(METHOD)?, shared.connection().await?);
+        let left = self.tries.left(METHOD)?;
+        let mut connection = shared.connection().await?;
         let answer = bounded(METHOD, left, self.reserve(connection.conn(), &asked, self.call.to_proto(left))).await;
         let Some((reply, slots)) = shared.block_answered(connection, answer)? else { return Ok(None) };
         let (granted, mut outcomes, reserved) = read_reserve(&self.put.blocks[asked], reply)?;
@@ -137,7 +142,8 @@ impl LentPut<'_> {
             return Ok(None);
         }
         if !reserved.is_empty() {
-            let (sizes, filled) = (slots.copies.iter().map(|copy| copy.from.len()).collect(), Arc::clone(&slots));
+            let sizes = slots.copies.iter().map(|copy| copy.from.len()).collect();
+            let filled = Arc::clone(&slots);
             shared.unshared.copiers.run(sizes, move |part, range| filled.copies[part].copy(range)).await;
             read_commit(&reserved, self.commit(&reserved, &slots).await?, &mut outcomes)?;
         }
@@ -155,7 +161,8 @@ impl LentPut<'_> {
         let reserve = Some(self.namespace.reserve_request(self.put, asked, ctx));
         let request = v1::ReserveOnLoanRequest { reserve, loan_files: Vec::new(), any_file: true };
         let reply = v1::ReserveOnLoanRequest::unpack(conn.call(METHOD, request.pack()).await?)?;
-        let (reserve, socket) = (reply.reserve.unwrap_or_default(), conn.frames().take_descriptor());
+        let reserve = reply.reserve.unwrap_or_default();
+        let socket = conn.frames().take_descriptor();
         self.present.1.lease_ids.extend((reserve.lease_id != 0).then_some(reserve.lease_id));
         self.uncommitted.extend(reserve.answers.iter().filter_map(|part| match &part.answer {
             Some(Answer::Slot(slot) | Answer::Upgrade(slot)) => Some(slot.reservation_id),
@@ -163,7 +170,8 @@ impl LentPut<'_> {
         }));
         let Some(loan) = reply.loan else { return Ok(None) };
         let parts = Vec::from_iter(self.put.blocks[asked.clone()].iter().flat_map(|block| &block.parts));
-        let (mut files, mut copies) = (FilesByNonce::new(), Vec::with_capacity(loan.slots.len()));
+        let mut files = FilesByNonce::new();
+        let mut copies = Vec::with_capacity(loan.slots.len());
         for slot in &loan.slots {
             let file = match files.entry(slot.file) {
                 Entry::Occupied(known) => Arc::clone(known.get()),

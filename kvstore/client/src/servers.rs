@@ -83,7 +83,8 @@ impl Servers {
 
     /// Waits for a whole round of pings, and returns whether the client uses another server than at the choice `since`.
     pub(crate) async fn find_other(&self, since: ServerChoice) -> bool {
-        let (mut choices, began) = (self.choice.subscribe(), self.choice().rounds);
+        let mut choices = self.choice.subscribe();
+        let began = self.choice().rounds;
         // The round that is running may have had its answer before the failure.
         while self.all.len() > 1 && self.choice().index == since.index && self.choice().rounds < began + 2 {
             self.doubt();
@@ -117,7 +118,8 @@ impl Servers {
         let current = self.choice().index;
         let ping = |index| async move { (index, self.ping(index, config, config.connect_timeout).await) };
         let mut pings: FuturesUnordered<_> = (0..self.all.len()).map(ping).collect();
-        let (mut answers, mut until) = (vec![None; self.all.len()], Instant::now() + config.connect_timeout);
+        let mut answers = vec![None; self.all.len()];
+        let mut until = Instant::now() + config.connect_timeout;
         answers[current] = Some(false);
         while let Ok(Some((index, answer))) = tokio::time::timeout_at(until, pings.next()).await {
             answers[index] = Some(answer);
@@ -140,7 +142,8 @@ impl Servers {
         config: &ClientConfig,
         answers_since: &mut Vec<Option<Instant>>,
     ) -> ServerChoice {
-        let (mut choice, within) = (self.choice(), config.liveness_timeout + PING_MARGIN);
+        let mut choice = self.choice();
+        let within = config.liveness_timeout + PING_MARGIN;
         let current = choice.index;
         let answers = join_all((0..=current).map(|index| self.ping(index, config, within))).await;
         answers_since.resize(current, None);
@@ -152,7 +155,8 @@ impl Servers {
             false => self.find_first(config, within).await,
         };
         if let Some(index) = next.filter(|next| *next != current) {
-            let (from, to) = (&self.all[current].target, &self.all[index].target);
+            let from = &self.all[current].target;
+            let to = &self.all[index].target;
             match answers[current] {
                 true => tracing::info!(%from, %to, "the client returns to a server that answers again"),
                 false => tracing::warn!(%from, %to, "a server does not answer, so the client uses another one"),

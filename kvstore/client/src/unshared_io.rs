@@ -61,7 +61,8 @@ struct LocatedPart {
 impl LocatedPart {
     /// Copies and verifies a range that begins at a chunk of the checksums.
     fn copy(&self, range: Range<u64>) {
-        let ((file, offset), mut sums) = (self.from.start(), RunningSums::default());
+        let (file, offset) = self.from.start();
+        let mut sums = RunningSums::default();
         self.to.fill(range.start, range.end - range.start, (file, offset + range.start as usize), Some(&mut sums));
         if !self.sums[range.start as usize / SUM_CHUNK_BYTES..].starts_with(sums.finish().as_slice()) {
             self.is_wrong.store(true, Ordering::Relaxed);
@@ -127,7 +128,8 @@ impl<'a> UnsharedCall<'a> {
     async fn get(&self, items: &[GetItem], buffers: &[MemorySlice]) -> Result<Vec<GetResult>> {
         let mut got = Vec::with_capacity(items.len());
         while self.may_locate(&buffers[got.len()..]) {
-            let (items, buffers) = (&items[got.len()..], &buffers[got.len()..]);
+            let items = &items[got.len()..];
+            let buffers = &buffers[got.len()..];
             let mut bytes = 0;
             let fits = buffers.iter().take(self.namespace.batch()).take_while(|buffer| {
                 bytes += buffer.len();
@@ -147,7 +149,8 @@ impl<'a> UnsharedCall<'a> {
                 break;
             }
         }
-        let (items, buffers) = (&items[got.len()..], &buffers[got.len()..]);
+        let items = &items[got.len()..];
+        let buffers = &buffers[got.len()..];
         let Some((pool, chunks)) = self.chunks_for(buffers.iter().map(MemorySlice::len).collect()).await else {
             if !items.is_empty() {
                 got.extend(self.through_socket(items, buffers).await?);
@@ -213,7 +216,9 @@ impl<'a> UnsharedCall<'a> {
 
     async fn copy_located(&self, parts: Vec<LocatedPart>) -> Vec<Option<GetResult>> {
         let sizes = Vec::from_iter(parts.iter().map(|part| if part.fits() { part.from.len() as u64 } else { 0 }));
-        let (bytes, began, parts) = (sizes.iter().sum::<u64>(), Instant::now(), Arc::new(parts));
+        let bytes = sizes.iter().sum::<u64>();
+        let began = Instant::now();
+        let parts = Arc::new(parts);
         let copied = Arc::clone(&parts);
         self.memory.copiers.run(sizes, move |part, range| copied[part].copy(range)).await;
         if bytes > 0 {
@@ -260,7 +265,8 @@ impl<'a> UnsharedCall<'a> {
 
     async fn load_chunk(&self, pool: &Arc<ChunkPool>, items: &[GetItem], to: &[MemorySlice]) -> Result<Vec<GetResult>> {
         let Some(chunk) = self.take(pool, Direction::Load).await else { return self.through_socket(items, to).await };
-        let (places, to) = (chunk.slices(to.iter().map(MemorySlice::len)), to.to_vec());
+        let places = chunk.slices(to.iter().map(MemorySlice::len));
+        let to = to.to_vec();
         let mut got =
             chunk.lend(self.namespace.get_into_shared(items, &places, self.lease, &self.rest(), None)).await?;
         // The server cannot access the memory of the engine.
@@ -306,7 +312,8 @@ impl<'a> UnsharedCall<'a> {
             return self.namespace.store(put, &self.rest()).await;
         };
         let mut chunks = chunks.into_iter();
-        let (mut outcomes, mut staged) = (Vec::new(), self.stage(&pool, put, chunks.next()).await);
+        let mut outcomes = Vec::new();
+        let mut staged = self.stage(&pool, put, chunks.next()).await;
         // The chunks are stored in the order of the prefix, each while the next one is filled.
         while let Some((some, chunk)) = staged {
             let storing = async move {

@@ -163,7 +163,8 @@ mod tests {
     #[test]
     fn nodes_pool_behind_a_random_router_and_stop_behind_a_sticky_one() {
         for seed in seeds(0..50) {
-            let (mut random, mut turns) = (StdRng::seed_from_u64(seed), Turns::default());
+            let mut random = StdRng::seed_from_u64(seed);
+            let mut turns = Turns::default();
             turns.count(1000, true, false);
             assert!(!turns.are_wandering(), "a single conversation has changed its host");
             (0..100).for_each(|_| turns.count(random.random_range(1..500), random.random_bool(0.5), false));

@@ -40,7 +40,8 @@ impl HostMemory {
     /// Evaluates the files that `read` returns. `None`: `/proc/meminfo` is missing or incomplete.
     pub fn from_files(read: impl Fn(&Path) -> Option<String>) -> Option<Self> {
         let meminfo = read(Path::new("/proc/meminfo"))?;
-        let (total, available) = (field(&meminfo, "MemTotal:")? << 10, field(&meminfo, "MemAvailable:")? << 10);
+        let total = field(&meminfo, "MemTotal:")? << 10;
+        let available = field(&meminfo, "MemAvailable:")? << 10;
         let mut memory = Self { total, limit: None, available };
         for (names, folder) in cgroups(&read(Path::new("/proc/self/cgroup")).unwrap_or_default()) {
             let number = |file: &str| read(&folder.join(file))?.trim().parse::<u64>().ok();

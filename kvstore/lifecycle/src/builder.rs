@@ -58,7 +58,8 @@ impl SessionBuilder {
         from: Option<(SessionId, SessionCut)>,
         finish: impl FnOnce(SessionName) -> F,
     ) -> Result<()> {
-        let (Ports { log, blocks, .. }, uid) = (&self.ports, self.ports.new_uid());
+        let Ports { log, blocks, .. } = &self.ports;
+        let uid = self.ports.new_uid();
         if durability == Durability::Durable && blocks.space().is_none() {
             let message = "durable sessions need an NVMe tier, and this node has none";
             return Err(Error::new(ErrorKind::InvalidArgument, message));
@@ -68,7 +69,8 @@ impl SessionBuilder {
             id: SessionId::internal(&format!("{}{uid:016x}", self.unfinished_prefixes().1)),
         };
         let declared = Declared { durability: Some(durability), ttl_ms: UNFINISHED_TTL_MS, ..Declared::default() };
-        let (tenant, weights_version) = (namespace.tenant, namespace.weights_version);
+        let tenant = namespace.tenant;
+        let weights_version = namespace.weights_version;
         log.change(SessionCommand::Open { name: name.clone(), tenant, weights_version, uid, declared, from }).await?;
         let Err(error) = Box::pin(finish(name.clone())).await else { return Ok(()) };
         log.change(SessionCommand::Delete { name }).await?;
@@ -122,7 +124,8 @@ impl SessionBuilder {
         copy: &SessionCopy,
         hold: &FolderHold,
     ) -> Result<Arc<Session>> {
-        let (archive, has_blocks) = (&self.ports.archive, self.usable_blocks(namespace, copy) > 0);
+        let archive = &self.ports.archive;
+        let has_blocks = self.usable_blocks(namespace, copy) > 0;
         let digests = async {
             if has_blocks { archive.read_digests(copy, hold, namespace.handle()).await } else { Ok(Vec::new()) }
         };
@@ -135,8 +138,10 @@ impl SessionBuilder {
         let (digests, tokens, ()) = futures_util::future::try_join3(digests, text.next(), indexing).await?;
         let uid = self.ports.stored(name).map_or(0, |session| session.uid);
         for (from_block, digests) in (0..).step_by(APPENDED_BLOCKS).zip(digests.chunks(APPENDED_BLOCKS)) {
-            let (name, weights_version, digests, acks) =
-                (name.clone(), namespace.weights_version, digests.to_vec(), Vec::new());
+            let name = name.clone();
+            let weights_version = namespace.weights_version;
+            let digests = digests.to_vec();
+            let acks = Vec::new();
             self.ports
                 .log
                 .change(SessionCommand::Append { name, uid, weights_version, from_block, digests, text: None, acks })
@@ -154,8 +159,9 @@ impl SessionBuilder {
         copy: &SessionCopy,
         progress: &AtomicU64,
     ) -> Result<Arc<Session>> {
-        let (Ports { blocks, archive, .. }, has_blocks, mut end) =
-            (&self.ports, self.usable_blocks(namespace, copy) > 0, 0);
+        let Ports { blocks, archive, .. } = &self.ports;
+        let has_blocks = self.usable_blocks(namespace, copy) > 0;
+        let mut end = 0;
         let load = |link: ChainLink| async move { (blocks.load(namespace, &link.object).await, link) };
         let links: Vec<_> = copy.links.iter().filter(|link| has_blocks && link.blocks > 0).cloned().collect();
         let mut loads = stream::iter(links).map(load).buffered(archive.config.max_reads as usize).boxed();
@@ -220,7 +226,8 @@ impl SessionBuilder {
 
     /// Deletes the unfinished sessions that a crash of this node has left, because their blocks are durable.
     pub async fn drop_unfinished(&self) -> Result<()> {
-        let ((of_node, of_run), ports) = (self.unfinished_prefixes(), self.ports.clone());
+        let (of_node, of_run) = self.unfinished_prefixes();
+        let ports = self.ports.clone();
         let is_left = move |name: &SessionName| {
             name.id.as_internal().is_some_and(|id| id.starts_with(&of_node) && !id.starts_with(&of_run))
         };

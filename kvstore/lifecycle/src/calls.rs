@@ -64,7 +64,8 @@ impl SessionCalls {
 
     /// Waits until the cluster has no older state of a session than the archive.
     pub async fn admit(&self, name: &SessionName, intent: Intent, deadline: Instant) -> Result<()> {
-        let (ports, mut is_compared) = (&self.ports, false);
+        let ports = &self.ports;
+        let mut is_compared = false;
         for _ in 0..MAX_LOOKUPS {
             let is_alone = self.doubts.begin().await?.is_some();
             let session = if is_alone { ports.stored(name) } else { ports.current(name).await? };
@@ -161,8 +162,9 @@ impl SessionCalls {
         needed: Needed,
         deadline: Instant,
     ) -> Result<Result<Arrival, RunningRestore>> {
-        let (place, runtime, alone_since_ms) =
-            (self.ports.place(name)?, self.ports.runtime(), self.ownership.alone_since_ms());
+        let place = self.ports.place(name)?;
+        let runtime = self.ports.runtime();
+        let alone_since_ms = self.ownership.alone_since_ms();
         let found = runtime.timeout(runtime.until(self.before(deadline)), self.locator.locate(&place)).await;
         let found = found
             .ok_or_else(|| unreadable().with("session", &name.id).with("cause", "it or the cluster does not answer"))?;
@@ -207,7 +209,8 @@ impl SessionCalls {
     pub async fn bring_back_branches(&self, name: &SessionName, intent: Intent, deadline: Instant) -> Result<()> {
         self.admit(name, intent, deadline).await?;
         let Some(session) = self.bring_back(name, Needed::Record, deadline).await?.session else { return Ok(()) };
-        let (residence, ids) = (&session.residence, crate::branches::ids(&self.ports.log.table(), name));
+        let residence = &session.residence;
+        let ids = crate::branches::ids(&self.ports.log.table(), name);
         let returns = ids.into_iter().map(|id| async {
             let branch = SessionName { namespace: name.namespace, id };
             if residence.idle_branches.contains(&branch.id) {

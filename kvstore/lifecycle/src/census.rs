@@ -72,8 +72,8 @@ impl Census {
     async fn update(&self, change: impl Fn(&mut ReceiptCounts) + Send + Sync) -> Result<ReceiptCounts> {
         let _turn = self.updating.lock().await;
         let in_this_term = |counts: &mut ReceiptCounts| {
-            let (claim, missing_in_former_terms) =
-                (OwnerRecord::read(&self.ports).claim, counts.missing + counts.missing_in_former_terms);
+            let claim = OwnerRecord::read(&self.ports).claim;
+            let missing_in_former_terms = counts.missing + counts.missing_in_former_terms;
             if counts.claim != claim {
                 *counts = ReceiptCounts { claim, missing_in_former_terms, ..Default::default() };
             }
@@ -103,7 +103,8 @@ impl Census {
     /// # Errors
     /// If a request fails.
     pub async fn count(&self) -> Result<()> {
-        let (ports, mut counting) = (&self.ports, self.counting.lock().await);
+        let ports = &self.ports;
+        let mut counting = self.counting.lock().await;
         let (running, lacked) = &mut *counting;
         for _ in (0..MAX_PAGES).filter(|_| self.ownership.is_owner() && !ports.runtime().omits(Precaution::Receipts)) {
             let settled_ms = self.ownership.storage_ms().unwrap_or(0).saturating_sub(ports.config().grace_ms());
@@ -128,8 +129,8 @@ impl Census {
             let Some(RunningCount { before, removing, folders, settled, .. }) = running.take_if(|_| !has_more) else {
                 continue;
             };
-            let (lacks, lacked_before) =
-                (|now: &ReceiptCounts| before.added.saturating_sub(now.removed + folders), *lacked);
+            let lacks = |now: &ReceiptCounts| before.added.saturating_sub(now.removed + folders);
+            let lacked_before = *lacked;
             let conclude = |now: &mut ReceiptCounts| {
                 if now.claim == before.claim {
                     now.missing = lacks(now).min(lacked_before.unwrap_or(0).max(now.missing));

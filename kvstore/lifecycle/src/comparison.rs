@@ -39,7 +39,8 @@ impl Comparison {
         let digests: Vec<_> =
             session.manifest.iter().filter(|_| session.handle(namespace.id) == current.handle).collect();
         let common_blocks = u64::from(ports.archive.common_blocks(&copy.links, &current, &digests).await?.0);
-        let (mut text, mut archived) = (TextReader::new(&ports.archive, copy), Vec::new());
+        let mut text = TextReader::new(&ports.archive, copy);
+        let mut archived = Vec::new();
         while !text.has_ended() {
             archived.extend(text.next().await?);
         }

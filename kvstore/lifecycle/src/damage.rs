@@ -59,7 +59,9 @@ pub(crate) async fn replace(
     new: Session,
 ) -> Result<()> {
     check_replaceable(ports)?;
-    let (id, expected, uid) = (place.name.id.clone(), old.revision(), new.uid);
+    let id = place.name.id.clone();
+    let expected = old.revision();
+    let uid = new.uid;
     ports.log.change(SessionCommand::Replace { name: by, id, expected, uid, properties: Box::new(new) }).await?;
     if uid != old.uid {
         let copy = place.folder.copy(old.uid);

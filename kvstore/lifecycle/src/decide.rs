@@ -42,7 +42,8 @@ pub(crate) enum SessionStep {
 
 /// Returns the next step for a session, and its copy.
 pub(crate) fn next_step(active: &ActiveSession<'_>, objects: &Inventory) -> (SessionStep, Option<SessionCopy>) {
-    let (ActiveSession { session, id, .. }, copy) = (*active, objects.copy(active.id));
+    let ActiveSession { session, id, .. } = *active;
+    let copy = objects.copy(active.id);
     let after_ms = copy.as_ref().map_or(0, |copy| copy.last.name.written_ms);
     let step = match &copy {
         _ if active.is_in_doubt => SessionStep::Compare,
@@ -90,7 +91,8 @@ pub(crate) enum Standing {
 /// # Errors
 /// If the folder may have had a later state that cannot be read.
 pub(crate) fn standing(session: &Session, folder: &SessionFolder, may_be_continued: bool) -> Result<Standing> {
-    let (objects, own) = (&folder.objects, folder.copy_id(session.uid));
+    let objects = &folder.objects;
+    let own = folder.copy_id(session.uid);
     if folder.deleted.contains(&session.uid) {
         return Ok(Standing::Deleted);
     }
@@ -181,12 +183,15 @@ pub(crate) enum FolderStep {
 
 /// Returns the next step for a folder.
 pub(crate) fn folder_step(folder: &SessionFolder, facts: &FolderFacts) -> FolderStep {
-    let (objects, ids) = (&folder.objects, folder.objects.copy_ids(None));
+    let objects = &folder.objects;
+    let ids = folder.objects.copy_ids(None);
     if !folder.leftovers.is_empty() || folder.receipts.iter().any(|receipt| folder.deleted.contains(&receipt.copy.uid))
     {
         return FolderStep::Clear;
     }
-    let (is_idle, ended, last) = (facts.in_use.is_none(), ended_copies(folder, facts), last_upload(objects));
+    let is_idle = facts.in_use.is_none();
+    let ended = ended_copies(folder, facts);
+    let last = last_upload(objects);
     let receipt = last.and_then(|last| folder.receipts.iter().find(|receipt| receipt.names(&last)));
     // The receipt is an earlier observation that this upload is the last one.
     let is_confirmed = receipt.is_some_and(|receipt| receipt.stored_ms + facts.grace_ms <= facts.storage_ms);
@@ -219,7 +224,8 @@ pub(crate) fn folder_step(folder: &SessionFolder, facts: &FolderFacts) -> Folder
 
 /// Returns the copies that have expired, or whose successor has. The oldest one is first, because it would return in place of the others.
 pub(crate) fn ended_copies(folder: &SessionFolder, facts: &FolderFacts) -> Vec<CopyId> {
-    let (objects, mut ids) = (&folder.objects, folder.objects.copy_ids(None));
+    let objects = &folder.objects;
+    let mut ids = folder.objects.copy_ids(None);
     let uids: Vec<_> =
         ids.iter().map(|id| id.uid).chain(facts.in_use).chain(facts.expired.map(|expired| expired.uid)).collect();
     let has_expired = |id: CopyId| {

@@ -89,7 +89,9 @@ impl Deletions {
         folder: Option<&SessionFolder>,
         deadline: Instant,
     ) -> Result<bool> {
-        let (mut all, mut ids, mut any) = (Vec::new(), self.branches_of(place, folder), false);
+        let mut all = Vec::new();
+        let mut ids = self.branches_of(place, folder);
+        let mut any = false;
         while let Some(id) = ids.pop_first() {
             let found = self.find(place.sibling(id)).await?;
             ids.extend(self.branches_of(&found.place, found.session.as_ref().err()));
@@ -113,7 +115,8 @@ impl Deletions {
     async fn erase(&self, mut found: FoundSession, deadline: Instant) -> Result<bool> {
         let Self { ports, ownership, .. } = self;
         for _ in 0..MAX_LOOKUPS {
-            let (FoundSession { place, since, session }, name) = (&found, found.place.name.clone());
+            let FoundSession { place, since, session } = &found;
+            let name = found.place.name.clone();
             let uids: BTreeSet<_> = match session {
                 Ok(_) if ownership.role() == Some(ArchiveRole::Reader) => {
                     self.calls.admit(&name, Intent::Change, deadline).await?;
@@ -151,7 +154,8 @@ impl Deletions {
 
     /// Removes the blocks that an idle session has left in the caches.
     async fn erase_blocks(&self, place: &SessionPlace, folder: &SessionFolder) -> Result<()> {
-        let (ports, current) = (&self.ports, self.ports.current_blocks(&place.namespace));
+        let ports = &self.ports;
+        let current = self.ports.current_blocks(&place.namespace);
         let Some(copy) =
             folder.objects.newest_copy(place.folder).filter(|copy| copy.blocks() > 0 && current.includes(&copy.last))
         else {
@@ -169,7 +173,8 @@ impl Deletions {
     pub async fn delete_in_former_namespaces(&self, tenant: &str, id: &SessionId, deadline: Instant) -> Result<bool> {
         let mut any = false;
         for namespace in self.survey.former_namespaces(tenant).await.map_err(for_clients)? {
-            let (mut ids, mut all) = (self.survey.branches_of(namespace, id), Vec::new());
+            let mut ids = self.survey.branches_of(namespace, id);
+            let mut all = Vec::new();
             ids.insert(id.clone());
             while let Some(id) = ids.pop_first() {
                 let folder = self
@@ -209,7 +214,8 @@ impl Deletions {
 
     /// Deletes a session, but neither its branches nor the copies of other sessions with its id. Returns whether it existed.
     pub async fn undo_creation(&self, place: &SessionPlace, session: &Session, deadline: Instant) -> Result<bool> {
-        let (ports, folder) = (&self.ports, self.locator.look(place.folder, None, Urgency::Client).await);
+        let ports = &self.ports;
+        let folder = self.locator.look(place.folder, None, Urgency::Client).await;
         // A tombstone deletes the whole folder.
         if folder.is_ok_and(|folder| folder.uids().iter().all(|uid| *uid == session.uid)) {
             return self.erase(self.find(place.clone()).await?, deadline).await;
@@ -230,7 +236,8 @@ impl Deletions {
         revision: Option<SessionRevision>,
         owns_namespace: bool,
     ) -> Result<()> {
-        let (ports, expired) = (&self.ports, revision.map(|revision| (place.name.clone(), revision)));
+        let ports = &self.ports;
+        let expired = revision.map(|revision| (place.name.clone(), revision));
         let visiting = Box::pin(self.upkeep.visit(place.folder, expired.as_ref(), Urgency::Client));
         if !ports
             .runtime()

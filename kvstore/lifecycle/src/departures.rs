@@ -115,8 +115,11 @@ impl Departures {
         census: &Arc<Census>,
     ) -> Arc<Self> {
         let (is_urgent, failed, uses, short_shares, collected) = Default::default();
-        let (ports, ownership, locator) = (ports.clone(), Arc::clone(ownership), Arc::clone(locator));
-        let (uploads, census) = (Arc::clone(uploads), Arc::clone(census));
+        let ports = ports.clone();
+        let ownership = Arc::clone(ownership);
+        let locator = Arc::clone(locator);
+        let uploads = Arc::clone(uploads);
+        let census = Arc::clone(census);
         Arc::new(Self { ports, ownership, locator, uploads, census, is_urgent, failed, uses, short_shares, collected })
     }
 
@@ -146,7 +149,9 @@ impl Departures {
         if !self.may_begin() {
             return Ok(());
         }
-        let (runtime, departures, began) = (self.ports.runtime(), Arc::clone(&self), self.ports.runtime().now());
+        let runtime = self.ports.runtime();
+        let departures = Arc::clone(&self);
+        let began = self.ports.runtime().now();
         let leaving = runtime.blocking(move || departures.choose_idle()).await?;
         let next_search = began + runtime.since(began) * SEARCH_PAUSES;
         self.leave(leaving).await?;
@@ -161,7 +166,8 @@ impl Departures {
 
     /// Frees NVMe if durable blocks fill too much of it.
     pub(crate) async fn keep_space(self: Arc<Self>) -> Result<()> {
-        let (runtime, began) = (self.ports.runtime(), self.ports.runtime().now());
+        let runtime = self.ports.runtime();
+        let began = self.ports.runtime().now();
         if self.free_space(None).await?.leaving.is_empty() {
             runtime.sleep(runtime.since(began) * SEARCH_PAUSES).await;
         }
@@ -170,12 +176,14 @@ impl Departures {
 
     /// Frees NVMe for a call, and returns whether anything has left. After a refusal, it waits for uploads that would help.
     pub async fn make_space(self: &Arc<Self>, wanted: WantedSpace, deadline: Instant) -> bool {
-        let (runtime, before) = (self.ports.runtime(), self.ports.log.table().last_departure());
+        let runtime = self.ports.runtime();
+        let before = self.ports.log.table().last_departure();
         let until = runtime.now() + MAX_WAIT.min(runtime.until(deadline) / 2);
         loop {
             // A departure must not be cancelled, and the background reports the errors.
-            let (departures, space, (done, freeing)) =
-                (Arc::clone(self), wanted.clone(), tokio::sync::oneshot::channel());
+            let departures = Arc::clone(self);
+            let space = wanted.clone();
+            let (done, freeing) = tokio::sync::oneshot::channel();
             self.ports.host.spawn(Box::pin(async move { drop(done.send(departures.free_space(Some(space)).await)) }));
             let Some(Ok(Ok(Choice { leaving, may_free_more }))) = runtime.timeout(runtime.until(until), freeing).await
             else {
@@ -225,7 +233,8 @@ impl Departures {
         let mut collected = self.collected.lock().await;
         // Other nodes may have let enough blocks leave.
         self.collect_garbage(&mut collected).await?;
-        let (shortage, keep) = (self.shortage(wanted.as_ref()), wanted.as_ref().map(|wanted| wanted.name.clone()));
+        let shortage = self.shortage(wanted.as_ref());
+        let keep = wanted.as_ref().map(|wanted| wanted.name.clone());
         if shortage.is_empty() {
             return Ok(Choice::default());
         }
@@ -249,10 +258,11 @@ impl Departures {
     fn shortage(&self, wanted: Option<&WantedSpace>) -> Shortage {
         let percent = u64::from(self.config().nvme_percent);
         let Some(space) = self.ports.blocks.space().filter(|_| percent > 0) else { return Shortage::new() };
-        let (wanted, mut short) =
-            (wanted.map(|wanted| (share_of(&space, wanted.tenant), wanted)), self.short_shares.lock());
+        let wanted = wanted.map(|wanted| (share_of(&space, wanted.tenant), wanted));
+        let mut short = self.short_shares.lock();
         let missing = |(share, used, size): (Option<TenantId>, u64, u64)| {
-            let (limit, goal) = (size / 100 * percent, size / 100 * percent.saturating_sub(FREED_PERCENT));
+            let limit = size / 100 * percent;
+            let goal = size / 100 * percent.saturating_sub(FREED_PERCENT);
             let is_short = used > limit || (used > goal && short.contains(&share));
             let _ = if is_short { short.insert(share) } else { short.remove(&share) };
             let bytes = match wanted {
@@ -294,7 +304,8 @@ impl Departures {
 
     /// Blocks.
     fn choose_for_space(&self, mut shortage: Shortage, keep: Option<&SessionName>) -> Choice {
-        let (Ports { log, blocks, .. }, mut choice) = (&self.ports, Choice::default());
+        let Ports { log, blocks, .. } = &self.ports;
+        let mut choice = Choice::default();
         let all = self.by_idleness(|name, session, _| {
             Some(name) != keep && session.replicas.iter().any(|replica| replica.node == log.member())
         });
@@ -338,7 +349,8 @@ impl Departures {
 
     /// Blocks.
     fn choose_idle(&self) -> Vec<(SessionName, bool)> {
-        let (config, sessions) = (self.config(), self.ports.log.table().len());
+        let config = self.config();
+        let sessions = self.ports.log.table().len();
         let blocks = self.ports.log.table().blocks();
         let totals = self.ports.archive.inventory().totals();
         let above =
@@ -381,16 +393,18 @@ impl Departures {
 
     /// Lets those of these sessions leave that the archive has whole, and returns them.
     async fn leave(&self, sessions: Vec<(SessionName, bool)>) -> Result<Vec<SessionName>> {
-        let (ports, mut all) = (&self.ports, Vec::new());
+        let ports = &self.ports;
+        let mut all = Vec::new();
         let check = |(name, only_blocks): (SessionName, bool)| async move {
-            let (place, session) =
-                (ports.place(&name).ok()?, ports.stored(&name).filter(|session| self.is_ready(session))?);
+            let place = ports.place(&name).ok()?;
+            let session = ports.stored(&name).filter(|session| self.is_ready(session))?;
             let last_copy =
                 LastCopy { ports, locator: &self.locator, uploads: &self.uploads, place: &place, session: &session };
             Some((last_copy.check(only_blocks).await, name, session))
         };
         for batch in sessions.chunks(MAX_BATCH) {
-            let (began, mut ready) = (ports.runtime().now(), Vec::new());
+            let began = ports.runtime().now();
+            let mut ready = Vec::new();
             self.report_uses().await?;
             let mut checks = stream::iter(batch.to_vec()).map(check).buffer_unordered(MAX_CHECKS).boxed();
             while let Some(checked) = checks.next().await {

@@ -54,7 +54,8 @@ impl Doubts {
             if let Some(alone_since_ms) = current() {
                 return Ok(alone_since_ms);
             }
-            let (alone_since_ms, ports) = (self.ownership.alone_since_ms(), self.ports.clone());
+            let alone_since_ms = self.ownership.alone_since_ms();
+            let ports = self.ports.clone();
             self.ports.log.barrier().await?;
             let note = move || ports.sessions().map(|(name, session)| (name, session.revision())).collect();
             let revisions = self.ports.runtime().blocking(note).await?;
@@ -64,7 +65,8 @@ impl Doubts {
 
     /// Returns whether a session must be compared. While another cluster can write, every one that the archive has must be.
     pub fn include(&self, name: &SessionName, session: &Session) -> bool {
-        let (now, noted) = (self.ownership.alone_since_ms(), self.noted.lock());
+        let now = self.ownership.alone_since_ms();
+        let noted = self.noted.lock();
         let Some(noted) =
             noted.as_ref().filter(|noted| noted.alone_since_ms == now && session.changed_ms != VANISHING_MS)
         else {

@@ -117,7 +117,8 @@ impl LastCopy<'_> {
 
     /// Reads back the token ids of a copy, or all its bytes. Returns `false` if it is damaged, so that it is uploaded again.
     async fn verify(&self, copy: &SessionCopy) -> Result<bool> {
-        let (archive, mut text) = (&self.ports.archive, TextReader::new(&self.ports.archive, copy));
+        let archive = &self.ports.archive;
+        let mut text = TextReader::new(&self.ports.archive, copy);
         while !self.needs_blocks() && !text.has_ended() {
             text.next().await?;
         }

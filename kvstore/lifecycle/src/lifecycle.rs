@@ -66,17 +66,19 @@ impl Lifecycle {
     /// Makes no request. A [`Scheduler`](crate::Scheduler) does the background work.
     pub fn new(ports: Ports) -> Arc<Self> {
         let ownership = Ownership::new(&ports);
-        let (doubts, locator, census) =
-            (Doubts::new(&ports, &ownership), Locator::new(&ports, &ownership), Census::new(&ports, &ownership));
+        let doubts = Doubts::new(&ports, &ownership);
+        let locator = Locator::new(&ports, &ownership);
+        let census = Census::new(&ports, &ownership);
         let uploads = Uploads::new(&ports, &ownership, &doubts);
         let departures = Departures::new(&ports, &ownership, &locator, &uploads, &census);
-        let (builder, running) = (SessionBuilder::new(&ports, &departures), RunningRestores::default());
+        let builder = SessionBuilder::new(&ports, &departures);
+        let running = RunningRestores::default();
         let restores = part!(Restores { ports, ownership, locator, builder, running });
         let repairs = part!(Repairs { ports, ownership, doubts, locator, uploads, builder, running });
-        let (upkeep, sweeper) =
-            (Upkeep::new(&ports, &ownership, &locator, &census), Sweeper::new(&ports, &ownership, &census));
-        let (scan, survey) =
-            (Scan::new(&ports, &ownership, &upkeep, &census), Survey::new(&ports, &ownership, &locator, &sweeper));
+        let upkeep = Upkeep::new(&ports, &ownership, &locator, &census);
+        let sweeper = Sweeper::new(&ports, &ownership, &census);
+        let scan = Scan::new(&ports, &ownership, &upkeep, &census);
+        let survey = Survey::new(&ports, &ownership, &locator, &sweeper);
         let calls = part!(SessionCalls { ports, ownership, doubts, locator, restores, repairs, upkeep });
         let deletions = part!(Deletions { ports, ownership, locator, calls, upkeep, sweeper, survey });
         let operator = part!(Operator { ports, ownership, locator, census, restores, repairs, upkeep, sweeper });
@@ -142,7 +144,8 @@ impl Lifecycle {
 
     /// Returns each problem with sessions, and the next step.
     pub fn session_problems(&self) -> Vec<(String, &'static str)> {
-        let (counts, damaged) = (*self.planner.counts.lock(), self.operator.damaged(MAX_REPORTED).len());
+        let counts = *self.planner.counts.lock();
+        let damaged = self.operator.damaged(MAX_REPORTED).len();
         let all = [
             (
                 self.census.lost(),

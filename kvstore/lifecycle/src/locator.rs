@@ -114,7 +114,8 @@ impl Locator {
 
     /// Returns where a session was at a moment during the call, and the last departure before that.
     pub async fn locate(&self, place: &SessionPlace) -> Result<(Whereabouts, u64)> {
-        let (log, name) = (&self.ports.log, &place.name);
+        let log = &self.ports.log;
+        let name = &place.name;
         for _ in 0..MAX_LOOKUPS {
             log.barrier().await?;
             let since = log.table().last_departure();

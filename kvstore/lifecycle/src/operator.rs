@@ -47,8 +47,8 @@ pub fn in_cluster(ports: &Ports, copy: &SessionCopy) -> Option<(SessionPlace, Ar
 
 /// Returns the copy from which a damaged session would be repaired, as far as the inventory knows. For a fork, it can be its parent's.
 fn copy_for_repair(ports: &Ports, place: &SessionPlace, session: &Session) -> Option<SessionCopy> {
-    let (inventory, of_parent) =
-        (ports.archive.inventory(), session.parent.as_ref().map(|(parent, _)| place.sibling(parent.clone()).folder));
+    let inventory = ports.archive.inventory();
+    let of_parent = session.parent.as_ref().map(|(parent, _)| place.sibling(parent.clone()).folder);
     let any = || std::iter::once(place.folder).chain(of_parent).find_map(|folder| inventory.newest_copy(folder));
     inventory.copy(place.folder.copy(session.uid)).or_else(any)
 }
@@ -95,7 +95,8 @@ pub struct Operator {
 
 impl Operator {
     async fn state_of(&self, copy: &SessionCopy) -> Result<CopyState> {
-        let (ports, copy) = (self.ports.clone(), copy.clone());
+        let ports = self.ports.clone();
+        let copy = copy.clone();
         self.ports.runtime().blocking(move || CopyState::of(&ports, &copy)).await
     }
 
@@ -110,7 +111,8 @@ impl Operator {
 
     /// Restores what is left of a copy under a name, or repairs its session.
     pub async fn restore(&self, name: &SessionName, copy: &SessionCopy) -> Result<RunningRestore> {
-        let (place, id) = (self.ports.place(name)?, copy.last.name.copy);
+        let place = self.ports.place(name)?;
+        let id = copy.last.name.copy;
         match self.ports.stored(name).filter(|_| place.folder == id.scope()) {
             Some(session)
                 if (session.uid == id.uid && session.residence.blocks_left)
@@ -125,12 +127,14 @@ impl Operator {
     /// Gives up those of some copies in one folder whose sessions the cluster does not have, or has only in a worse state. Returns their
     /// objects, which the caller deletes, and the number of copies that stay.
     pub async fn prune(&self, scope: Scope, uids: &BTreeSet<u64>, delete_idle: bool) -> Result<(Vec<ObjectName>, u64)> {
-        let (ports, spares_idle) = (&self.ports, !delete_idle && self.has_idle_sessions().await?);
+        let ports = &self.ports;
+        let spares_idle = !delete_idle && self.has_idle_sessions().await?;
         for _ in 0..MAX_LOOKUPS {
             let since = ports.log.table().last_departure();
             let folder = self.locator.look(scope, None, Urgency::Client).await?;
             ports.log.barrier().await?;
-            let (name, mut doomed) = (self.upkeep.name_in(&folder), uids.clone());
+            let name = self.upkeep.name_in(&folder);
+            let mut doomed = uids.clone();
             let in_use = self.upkeep.in_use(&folder, name.as_ref());
             let is_better = match in_use.and_then(|uid| folder.objects.copy(scope.copy(uid))) {
                 Some(copy) => matches!(self.state_of(&copy).await?, CopyState::Needed | CopyState::Ahead),
@@ -169,8 +173,9 @@ impl Operator {
     pub async fn accept_losses(&self, id: Option<SessionId>, deadline: Instant) -> Result<AcceptedLosses> {
         self.ownership.wait(deadline).await?;
         self.ports.log.barrier().await?;
-        let (ports, hash, mut accepted) =
-            (self.ports.clone(), id.as_ref().map(NameHash::of_session), AcceptedLosses::default());
+        let ports = self.ports.clone();
+        let hash = id.as_ref().map(NameHash::of_session);
+        let mut accepted = AcceptedLosses::default();
         // Without any object, only its folder names a session.
         let is_named = |folder: &Scope| {
             let spellings = [folder.to_string(), folder.session.unwrap_or_default().to_string()];
@@ -185,7 +190,8 @@ impl Operator {
             };
             (placed.filter(is_affected).collect::<Vec<_>>(), lost)
         };
-        let ((active, idle), mut result) = (self.ports.runtime().blocking(search).await?, Ok(()));
+        let (active, idle) = self.ports.runtime().blocking(search).await?;
+        let mut result = Ok(());
         for affected in active.into_iter().map(Ok).chain(idle.into_iter().map(Err)) {
             let running = match affected {
                 Ok((place, session)) => {

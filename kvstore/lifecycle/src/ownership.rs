@@ -256,7 +256,8 @@ impl Ownership {
     /// # Errors
     /// `Unavailable` if another cluster owns the archive; `Throttled` at the deadline.
     pub async fn wait(&self, deadline: Instant) -> Result<()> {
-        let (runtime, pause) = (self.ports.runtime(), self.beat() / 8);
+        let runtime = self.ports.runtime();
+        let pause = self.beat() / 8;
         // While the archive does not answer, what the cluster remembers counts.
         runtime.timeout(MAX_BEAT.min(runtime.until(deadline) / 2), self.known()).await;
         while self.alone_since_ms().is_none() {
@@ -303,8 +304,10 @@ impl Ownership {
             self.ports.archive.heartbeats.newest(term).await.inspect_err(|_| self.watch.lock().silent_since = None)?;
         // The order matters: the record is never older than a heartbeat of this cluster.
         self.ports.log.barrier().await?;
-        let (record, now) = (OwnerRecord::read(&self.ports), self.ports.runtime().now());
-        let (mut watch, is_own) = (self.watch.lock(), newest.is_some_and(|beat| record.has_written(&beat)));
+        let record = OwnerRecord::read(&self.ports);
+        let now = self.ports.runtime().now();
+        let mut watch = self.watch.lock();
+        let is_own = newest.is_some_and(|beat| record.has_written(&beat));
         let before = watch.newest.map(|(beat, _)| beat);
         if newest != before {
             if let Some((new, old)) = newest.zip(before) {
@@ -379,13 +382,15 @@ impl Ownership {
     fn heartbeat(&self, &OwnerRecord { term, claim, count, nonce, .. }: &OwnerRecord) -> Heartbeat {
         // A slow storage must not look like a lapse. Shorter rounds fit into the beats that it allows.
         let slow_round = Some(self.watch.lock().round_time).filter(|time| *time > self.beat());
-        let (beat, interval_ms) = (self.ports.runtime().random(), slow_round.unwrap_or(self.beat()).as_millis() as u64);
+        let beat = self.ports.runtime().random();
+        let interval_ms = slow_round.unwrap_or(self.beat()).as_millis() as u64;
         Heartbeat { term, claim, count, nonce, beat, interval_ms, stored_ms: 0 }
     }
 
     /// Begins the term after that of a heartbeat, unless another cluster is faster.
     async fn claim(&self, former: Option<Heartbeat>, former_permit_ms: u64) -> Result<()> {
-        let (ports, term) = (&self.ports, former.map_or(1, |former| former.term.saturating_add(1)));
+        let ports = &self.ports;
+        let term = former.map_or(1, |former| former.term.saturating_add(1));
         if OwnerRecord::read(ports).term == 0 {
             ports.log.check_commands(OWNER_VERSION)?;
         }
@@ -494,7 +499,8 @@ impl Ownership {
     }
 
     pub(crate) fn problems(&self) -> Vec<String> {
-        let (is_reader, skew_ms) = (self.role() == Some(ArchiveRole::Reader), self.watch.lock().skew_ms);
+        let is_reader = self.role() == Some(ArchiveRole::Reader);
+        let skew_ms = self.watch.lock().skew_ms;
         let reader = "another cluster owns the archive, so nothing is uploaded, and archived sessions cannot be changed: give this \
                       cluster a path of its own, or run `kvkeep archive take-over`";
         let unconditional = "the storage has no conditional writes, so two clusters that start at the same moment can both write for a \

@@ -108,11 +108,16 @@ impl Planner {
 
     /// Blocks.
     pub fn search(&self) -> StepPlan {
-        let (ports, archive, mut plan, mut due) = (&self.ports, &self.ports.archive, StepPlan::default(), Vec::new());
-        let (is_urgent, young_ms) = (self.departures.is_urgent.load(Ordering::Relaxed), self.upkeep.young_ms());
+        let ports = &self.ports;
+        let archive = &self.ports.archive;
+        let mut plan = StepPlan::default();
+        let mut due = Vec::new();
+        let is_urgent = self.departures.is_urgent.load(Ordering::Relaxed);
+        let young_ms = self.upkeep.young_ms();
         for (name, session) in ports.sessions() {
             let Ok(place) = ports.place(&name) else { continue };
-            let ((step, copy), id) = (self.uploads.next_step(&place, &session), place.folder.copy(session.uid));
+            let (step, copy) = self.uploads.next_step(&place, &session);
+            let id = place.folder.copy(session.uid);
             let is_own = ports.is_in_charge_of(&session) || copy.as_ref().is_some_and(SessionCopy::is_damaged);
             let is_behind = copy.as_ref().is_some_and(|copy| is_ahead(copy, &session))
                 && ports.stored(&name) == Some(Arc::clone(&session));
@@ -145,7 +150,8 @@ impl Planner {
 
     /// A session's own times cannot tell this: its last change hides earlier ones, and its last upload may precede a long pause.
     fn longest_wait_ms(&self, due: &[DueUpload]) -> u64 {
-        let (now_ms, mut waiting) = (self.ports.host.steady_ms(), self.waiting.lock());
+        let now_ms = self.ports.host.steady_ms();
+        let mut waiting = self.waiting.lock();
         let former = std::mem::take(&mut *waiting);
         waiting.extend(due.iter().map(|upload| {
             let same = former.get(&upload.name).filter(|(progress_ms, _)| *progress_ms == upload.progress_ms);
@@ -182,7 +188,8 @@ impl Planner {
         copy: Option<SessionCopy>,
         is_urgent: bool,
     ) -> Option<DueUpload> {
-        let (now_ms, delay_ms) = (self.ports.host.steady_ms(), u64::from(self.ports.config().delay_ms));
+        let now_ms = self.ports.host.steady_ms();
+        let delay_ms = u64::from(self.ports.config().delay_ms);
         let uploaded_ms = copy.as_ref().map_or(session.created_ms, |copy| copy.last.name.written_ms);
         // After a restore, the time of the last change can be ahead of this cluster's clock.
         let quiet_ms = now_ms.abs_diff(session.changed_ms).checked_sub(delay_ms);
@@ -193,7 +200,8 @@ impl Planner {
         {
             return None;
         }
-        let (layout, mut links) = (&place.namespace.layout, copy.iter().flat_map(|copy| &copy.links));
+        let layout = &place.namespace.layout;
+        let mut links = copy.iter().flat_map(|copy| &copy.links);
         let new_tokens = session.blocks().saturating_sub(copy.as_ref().map_or(0, SessionCopy::blocks))
             * u64::from(layout.tokens_per_block);
         let has_new_tokens =
@@ -216,7 +224,9 @@ impl Planner {
         let names: BTreeSet<_> = due.iter().map(|upload| upload.name.clone()).collect();
         due.retain(|upload| upload.uploaded_with.as_ref().is_none_or(|session| !names.contains(session)));
         due.sort_by_key(|upload| upload.since_ms);
-        let (config, mut backlog, mut ahead) = (self.ports.config(), 0, 0);
+        let config = self.ports.config();
+        let mut backlog = 0;
+        let mut ahead = 0;
         for upload in due {
             (backlog, ahead) = (backlog + upload.bytes.unwrap_or(0), ahead + u32::from(upload.bytes.is_some()));
             // The storage can be slower than the budget, which shows in the age of the uploads that have no turn.

@@ -23,7 +23,8 @@ fn name(namespace: NamespaceId, text: &str) -> SessionName {
 
 /// Returns the command that creates a global record, or sets its attributes.
 fn open(text: &str, uid: u64, attributes: BTreeMap<String, String>) -> SessionCommand {
-    let (name, declared) = (name(GLOBAL, text), Declared { attributes, ..Declared::default() });
+    let name = name(GLOBAL, text);
+    let declared = Declared { attributes, ..Declared::default() };
     SessionCommand::Open { name, tenant: TenantId(0), weights_version: WeightsVersion(0), uid, declared, from: None }
 }
 
@@ -56,10 +57,12 @@ pub(crate) trait SingleRecord: Serialize + DeserializeOwned + Default + Clone + 
 
 /// Changes a record atomically, and returns the result.
 pub(crate) async fn update<R: SingleRecord>(ports: &Ports, change: impl Fn(&mut R) + Send) -> Result<R> {
-    let (name, mut attempts) = (name(GLOBAL, R::ID), 1..MAX_UPDATES);
+    let name = name(GLOBAL, R::ID);
+    let mut attempts = 1..MAX_UPDATES;
     loop {
         let stored = ports.current(&name).await?;
-        let (old, uid) = (R::decode(stored.as_deref()), ports.new_uid());
+        let old = R::decode(stored.as_deref());
+        let uid = ports.new_uid();
         let mut new = old.clone();
         change(&mut new);
         if new == old {
@@ -71,7 +74,8 @@ pub(crate) async fn update<R: SingleRecord>(ports: &Ports, change: impl Fn(&mut 
         };
         let attributes =
             [(R::ATTRIBUTE.to_owned(), serde_json::to_string(&new).expect("JSON can represent all fields"))].into();
-        let (expected, properties) = (stored.revision(), Box::new(Session { attributes, ..Session::clone(&stored) }));
+        let expected = stored.revision();
+        let properties = Box::new(Session { attributes, ..Session::clone(&stored) });
         match ports
             .log
             .change(SessionCommand::Replace { name: name.clone(), id: name.id.clone(), expected, uid, properties })

@@ -27,9 +27,10 @@ impl Remains<'_> {
         let Some((parent, _)) = &self.session.parent else { return Ok(None) };
         let folder = locator.look(self.place.sibling(parent.clone()).folder, None, Urgency::Background).await?;
         folder.objects.check_accessible(folder.scope(), None, 0)?;
-        let (current, digests) =
-            (self.ports.current_blocks(&self.place.namespace), self.session.manifest.iter().collect::<Vec<_>>());
-        let (ids, mut best) = (folder.objects.copy_ids(None), (0, None));
+        let current = self.ports.current_blocks(&self.place.namespace);
+        let digests = self.session.manifest.iter().collect::<Vec<_>>();
+        let ids = folder.objects.copy_ids(None);
+        let mut best = (0, None);
         for id in &ids {
             let Some(copy) = folder.objects.copy(*id) else { continue };
             let (blocks, _) = self.ports.archive.common_blocks(&copy.links, &current, &digests).await?;
@@ -52,7 +53,8 @@ impl Remains<'_> {
 
     /// Returns the number of blocks that the repaired session can have.
     pub async fn blocks(self, found: &Comparison) -> Result<u64> {
-        let (tokens, mut blocks) = (found.token_count(), found.digests.len() as u64);
+        let tokens = found.token_count();
+        let mut blocks = found.digests.len() as u64;
         if tokens < self.session.tokens {
             // The next append must be able to continue both lists.
             blocks =
@@ -86,7 +88,8 @@ impl Remains<'_> {
         blocks: u64,
         progress: &AtomicU64,
     ) -> Result<()> {
-        let (mut links, mut first) = (copy.map_or(&[][..], |copy| &copy.links).iter(), 0);
+        let mut links = copy.map_or(&[][..], |copy| &copy.links).iter();
+        let mut first = 0;
         while first < blocks {
             let link = links.next().filter(|_| first < found.common_blocks);
             let end = match link {
@@ -108,7 +111,8 @@ impl Remains<'_> {
         digests: &[Digest],
         range: Range<u64>,
     ) -> Result<()> {
-        let (blocks, namespace) = (&self.ports.blocks, &*self.place.namespace);
+        let blocks = &self.ports.blocks;
+        let namespace = &*self.place.namespace;
         let wanted = &digests[range.start as usize..range.end as usize];
         let lost = || Error::new(ErrorKind::Throttled, "blocks were lost during the repair; try again");
         for _ in 0..MAX_LOADS_OF_OBJECT {

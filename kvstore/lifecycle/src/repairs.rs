@@ -55,7 +55,8 @@ impl Repairs {
         goal: Goal,
         urgency: Urgency,
     ) -> Result<RunningRestore> {
-        let (repairs, place) = (Arc::clone(self), place.clone());
+        let repairs = Arc::clone(self);
+        let place = place.clone();
         self.running.join_or_begin(&self.ports, (place.name.clone(), place.folder.copy(uid), goal), |state| {
             Box::pin(async move {
                 let mut attempts = 1..MAX_ATTEMPTS;
@@ -69,8 +70,8 @@ impl Repairs {
                             ) && attempts.next().is_some() => {}
                         Ok(()) if *state.lost.lock() != LostEnd::default() => {
                             // Otherwise another disaster within `archive.delay_ms` would report the loss again. The scheduler repeats a failure.
-                            let (ports, upload) =
-                                (&repairs.ports, Box::pin(repairs.uploads.upload(&place, UploadOf::Changes)));
+                            let ports = &repairs.ports;
+                            let upload = Box::pin(repairs.uploads.upload(&place, UploadOf::Changes));
                             ports.runtime().timeout(ports.config().get_timeout(), upload).await;
                             return Ok(());
                         }
@@ -84,7 +85,8 @@ impl Repairs {
     }
 
     async fn attempt(&self, place: &SessionPlace, goal: Goal, urgency: Urgency, state: &RestoreState) -> Result<()> {
-        let (ports, name) = (&self.ports, &place.name);
+        let ports = &self.ports;
+        let name = &place.name;
         self.ownership.known().await?;
         let alone_since_ms = self.doubts.begin().await?;
         let Some(before) = ports.current(name).await? else { return Ok(()) };
@@ -132,7 +134,8 @@ impl Repairs {
 
     /// Returns whether the namespace of a session without a copy was removed after its backup.
     async fn was_removed(&self, place: &SessionPlace, session: &Session, urgency: Urgency) -> Result<bool> {
-        let (owner, is_alone) = (OwnerRecord::read(&self.ports), self.ownership.alone_since_ms().is_some());
+        let owner = OwnerRecord::read(&self.ports);
+        let is_alone = self.ownership.alone_since_ms().is_some();
         let entered_ms = Some(session.residence.returned_ms)
             .filter(|ms| *ms > 0)
             .map_or(session.created_ms, |ms| ms.min(session.created_ms));
@@ -178,7 +181,8 @@ impl Repair<'_> {
                 copy
             }
             Ok(Standing::Unproven(copy)) => {
-                let (found, is_later) = (self.compare(Some(&copy), false).await?, is_ahead(&copy, session));
+                let found = self.compare(Some(&copy), false).await?;
+                let is_later = is_ahead(&copy, session);
                 // The end of a damaged session cannot be compared, and its repair reports that.
                 let is_unreadable = found.token_count() < session.tokens && found.copy_has_tokens;
                 if !is_later && (found.continues_copy || is_unreadable) {
@@ -251,8 +255,8 @@ impl Repair<'_> {
         let [random @ .., _, _] = (session.uid ^ session.changed_ms).to_le_bytes();
         let name = place.sibling(SessionId::new(&kvkeep_branch_ids::make(place.name.id.as_str(), random))?).name;
         tracing::error!(session = %place.name.id, branch = %name.id, "the cluster's state of a diverged session becomes a branch");
-        let (&Session { tenant, weights_version, .. }, from) =
-            (&**session, Some((place.name.id.clone(), SessionCut::NONE)));
+        let &Session { tenant, weights_version, .. } = &**session;
+        let from = Some((place.name.id.clone(), SessionCut::NONE));
         let fork = SessionCommand::Open {
             name,
             tenant,
@@ -273,8 +277,8 @@ impl Repair<'_> {
     async fn overrule(self, ownership: &Ownership, why: SetAside) -> Result<bool> {
         let Self { ports, place, session, folder, .. } = self;
         let changed_ms = after_all_states(ports, ownership, folder).max(session.changed_ms);
-        let (uid, lost) =
-            (why.next_uid(session.uid, ports.new_uid()), LostEnd { later_state: true, ..LostEnd::default() });
+        let uid = why.next_uid(session.uid, ports.new_uid());
+        let lost = LostEnd { later_state: true, ..LostEnd::default() };
         let is_better = |copy: &SessionCopy| {
             is_ahead(copy, session) || (session.residence.blocks_left && copy.session.is_state_of(session))
         };
@@ -292,14 +296,16 @@ impl Repair<'_> {
     }
 
     async fn give_up_blocks(self) -> Result<()> {
-        let (name, weights_version) = (self.place.name.clone(), self.place.namespace.weights_version);
+        let name = self.place.name.clone();
+        let weights_version = self.place.namespace.weights_version;
         self.state.lost.lock().blocks = self.session.blocks();
         let cut = SessionCut { blocks: Some(0), ..SessionCut::NONE };
         self.ports.log.change(SessionCommand::Truncate { name, weights_version, cut }).await.map(drop)
     }
 
     fn own_copy(self) -> Result<Option<SessionCopy>> {
-        let (objects, uid) = (&self.folder.objects, self.session.uid);
+        let objects = &self.folder.objects;
+        let uid = self.session.uid;
         let copy = objects.copy(self.folder.copy_id(uid));
         objects
             .check_accessible(self.place.folder, Some(uid), copy.as_ref().map_or(0, |copy| copy.last.name.written_ms))
@@ -346,7 +352,8 @@ impl Repair<'_> {
     }
 
     async fn compare(self, copy: Option<&SessionCopy>, descends: bool) -> Result<Comparison> {
-        let (Self { ports, place, session, .. }, _turn) = (self, self.builder.turn().await);
+        let Self { ports, place, session, .. } = self;
+        let _turn = self.builder.turn().await;
         let found = match copy {
             Some(copy) => Comparison::of(ports, &place.namespace, session, copy, descends).await?,
             None => Comparison::without_copy(ports, &place.namespace, session).await?,
@@ -359,8 +366,10 @@ impl Repair<'_> {
 
     /// Replaces a damaged session by what remains of it in the cluster and in the archive.
     async fn mend(self, locator: &Locator) -> Result<()> {
-        let (Self { ports, builder, place, session, .. }, own) = (self, self.own_copy()?);
-        let (remains, is_own) = (Remains { ports, place, session }, own.is_some());
+        let Self { ports, builder, place, session, .. } = self;
+        let own = self.own_copy()?;
+        let remains = Remains { ports, place, session };
+        let is_own = own.is_some();
         let copy = match own.or_else(|| self.folder.objects.newest_copy(place.folder)) {
             None => remains.copy_of_parent(locator).await?,
             copy => copy,
@@ -386,7 +395,8 @@ impl Repair<'_> {
         }
         damage::check_replaceable(ports)?;
         let _turn = builder.turn().await;
-        let (blocks, is_durable) = (remains.blocks(found).await?, session.durability == Durability::Durable);
+        let blocks = remains.blocks(found).await?;
+        let is_durable = session.durability == Durability::Durable;
         let lost = self.allow_loss(found, blocks, tokens)?;
         // A cached session also names evicted blocks, which no append would accept.
         let parent = (!is_durable && blocks > 0)
@@ -407,8 +417,8 @@ impl Repair<'_> {
 
     /// Returns what the session loses if it ends here. Fails if nobody has asked for that.
     fn allow_loss(self, found: &Comparison, blocks: u64, tokens: u64) -> Result<LostEnd> {
-        let (blocks, tokens) =
-            ((found.digests.len() as u64).saturating_sub(blocks), self.session.tokens.saturating_sub(tokens));
+        let blocks = (found.digests.len() as u64).saturating_sub(blocks);
+        let tokens = self.session.tokens.saturating_sub(tokens);
         let needs_blocks =
             wants_blocks(self.ports.config(), self.session, self.place.namespace.layout.tokens_per_block);
         if (found.token_count() == self.session.tokens && (blocks == 0 || !needs_blocks)) || self.goal >= Goal::Salvaged

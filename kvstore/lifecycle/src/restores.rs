@@ -43,7 +43,8 @@ impl Restores {
     /// Returns the namespace with a name into which a copy is restored. If it does not exist, it is created with the weights of the
     /// newest object.
     pub async fn namespace_for(&self, copy: &SessionCopy, name: String) -> Result<Arc<NamespaceRecord>> {
-        let (folder, archived) = (copy.last.name.copy.scope().of_namespace(), &copy.last.description.namespace);
+        let folder = copy.last.name.copy.scope().of_namespace();
+        let archived = &copy.last.description.namespace;
         if let Some(known) = self.ports.namespace_of(folder).filter(|known| known.name == name) {
             return Ok(known);
         }
@@ -62,7 +63,8 @@ impl Restores {
         chosen: ChosenCopy,
         goal: Goal,
     ) -> Result<RunningRestore> {
-        let (restores, key) = (Arc::clone(self), (place.name.clone(), chosen.copy.last.name.copy, Goal::Blocks));
+        let restores = Arc::clone(self);
+        let key = (place.name.clone(), chosen.copy.last.name.copy, Goal::Blocks);
         self.running.join_or_begin(&self.ports, key, |state| {
             Box::pin(async move {
                 let Err(error) = restores.install(&place, &chosen, goal, &state).await else { return Ok(()) };
@@ -78,7 +80,8 @@ impl Restores {
 
     /// Joins the running restore of what is left of a copy under a name, or starts it.
     pub(crate) fn begin_restore(self: &Arc<Self>, place: SessionPlace, id: CopyId) -> Result<RunningRestore> {
-        let (restores, key) = (Arc::clone(self), (place.name.clone(), id, Goal::Salvaged));
+        let restores = Arc::clone(self);
+        let key = (place.name.clone(), id, Goal::Salvaged);
         self.running.join_or_begin(&self.ports, key, |state| {
             Box::pin(async move {
                 loop {
@@ -93,7 +96,9 @@ impl Restores {
     }
 
     async fn restore(&self, place: &SessionPlace, id: CopyId, state: &RestoreState) -> Result<()> {
-        let (ports, name, is_own) = (&self.ports, &place.name, place.folder == id.scope());
+        let ports = &self.ports;
+        let name = &place.name;
+        let is_own = place.folder == id.scope();
         let check_uid =
             |uid| if RestoredUids::of(id, &name.id).include(uid) { Ok(true) } else { Err(id_in_use(&name.id)) };
         let is_restored = || async { ports.current(name).await?.map_or(Ok(false), |session| check_uid(session.uid)) };
@@ -131,10 +136,13 @@ impl Restores {
 
     /// Builds a session from a copy, and gives it its name.
     async fn install(&self, place: &SessionPlace, chosen: &ChosenCopy, goal: Goal, state: &RestoreState) -> Result<()> {
-        let (Self { ports, builder, .. }, SessionPlace { namespace, name, folder }, copy) = (self, place, &chosen.copy);
-        let (id, has_idle_commands) = (copy.last.name.copy, ports.has_idle_commands());
-        let (with_blocks, usable) =
-            (goal >= Goal::Blocks || !has_idle_commands, builder.usable_blocks(namespace, copy));
+        let Self { ports, builder, .. } = self;
+        let SessionPlace { namespace, name, folder } = place;
+        let copy = &chosen.copy;
+        let id = copy.last.name.copy;
+        let has_idle_commands = ports.has_idle_commands();
+        let with_blocks = goal >= Goal::Blocks || !has_idle_commands;
+        let usable = builder.usable_blocks(namespace, copy);
         let _turn = builder.make_space(place, copy, with_blocks).await?;
         let finish = |unfinished: SessionName| async move {
             let built = match with_blocks {
@@ -146,10 +154,8 @@ impl Restores {
             {
                 return Err(damaged_copy(&name.id, built.blocks()));
             }
-            let (uids, is_whole) = (
-                RestoredUids::of(id, &name.id),
-                (built.blocks(), built.tokens) == (copy.blocks(), copy.session.tokens),
-            );
+            let uids = RestoredUids::of(id, &name.id);
+            let is_whole = (built.blocks(), built.tokens) == (copy.blocks(), copy.session.tokens);
             let mut uid = if is_whole { uids.whole } else { uids.shorter };
             // An earlier restore of this copy has had the same number.
             let was_used = || ports.archive.inventory().newest_first(folder.copy(uid)).next().is_some();
@@ -173,8 +179,8 @@ impl Restores {
             };
             let rename = |since| {
                 let (name, id, properties) = (unfinished.clone(), name.id.clone(), Box::new(restored.clone()));
-                let (command, residence) =
-                    (Box::new(SessionCommand::Rename { name, id, uid, properties }), Some(residence.clone()));
+                let command = Box::new(SessionCommand::Rename { name, id, uid, properties });
+                let residence = Some(residence.clone());
                 if has_idle_commands { SessionCommand::Enter { since, command, residence } } else { *command }
             };
             // The former owner may have written since the look.

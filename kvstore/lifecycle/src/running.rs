@@ -127,8 +127,11 @@ impl RunningRestores {
             let message = "too many sessions are being restored from the archive; try again";
             return Err(Error::new(ErrorKind::Throttled, message).with("max_restores", MAX_RESTORES));
         }
-        let ((done, result), state, runtime) = (oneshot::channel(), Arc::default(), ports.runtime().clone());
-        let (all, work) = (self.clone(), work(Arc::clone(&state)));
+        let (done, result) = oneshot::channel();
+        let state = Arc::default();
+        let runtime = ports.runtime().clone();
+        let all = self.clone();
+        let work = work(Arc::clone(&state));
         let restore = RunningRestore { total_blocks, is_optional: false, runtime, state, result: result.shared() };
         running.insert(key.clone(), restore.clone());
         ports.host.spawn(Box::pin(work.map(move |result| {

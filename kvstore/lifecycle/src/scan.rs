@@ -114,7 +114,9 @@ impl Scan {
         upkeep: &Arc<Upkeep>,
         census: &Arc<Census>,
     ) -> Arc<Self> {
-        let (ownership, upkeep, census) = (Arc::clone(ownership), Arc::clone(upkeep), Arc::clone(census));
+        let ownership = Arc::clone(ownership);
+        let upkeep = Arc::clone(upkeep);
+        let census = Arc::clone(census);
         Arc::new(Self {
             ports: ports.clone(),
             ownership,
@@ -146,13 +148,16 @@ impl Scan {
     }
 
     pub(crate) async fn round(&self) -> Result<()> {
-        let (ports, archive) = (&self.ports, &self.ports.archive);
+        let ports = &self.ports;
+        let archive = &self.ports.archive;
         if !ports.log.leads() || !self.ownership.is_owner() {
             return Ok(());
         }
         ports.check_idle_mark().await?;
-        let (mut progress, budget) = (ScanProgress::read(ports), archive.config.scan_objects as usize);
-        let (mut objects, mut tidied) = (budget, self.delete_prefixes(&prefix_folders(ports)).await.map(drop));
+        let mut progress = ScanProgress::read(ports);
+        let budget = archive.config.scan_objects as usize;
+        let mut objects = budget;
+        let mut tidied = self.delete_prefixes(&prefix_folders(ports)).await.map(drop);
         // The objects of active sessions cost no request, so further pages use the rest of the budget.
         for _ in 0..MAX_PAGES {
             let after = Scope::parse(&progress.after);
@@ -183,10 +188,8 @@ impl Scan {
         let some = lost.iter().cycle().skip(ports.new_uid() as usize % lost.len().max(1)).take(RECHECKED_FOLDERS);
         some.for_each(|folder| self.upkeep.visit_soon(*folder, None));
         if archive.config.keep_deletions_ms > 0 && self.ownership.may_delete_by_age() {
-            let (before_ms, after) = (
-                self.ownership.passed_ms().saturating_sub(archive.config.keep_deletions_ms),
-                self.last_mark.lock().clone(),
-            );
+            let before_ms = self.ownership.passed_ms().saturating_sub(archive.config.keep_deletions_ms);
+            let after = self.last_mark.lock().clone();
             *self.last_mark.lock() = archive.marks.forget_deletions(before_ms, after).await?;
         }
         self.census.count().await.and(tidied)
@@ -259,7 +262,8 @@ impl Scan {
 
     /// Returns the number of lost sessions after a short search, which covers all of a small archive if it answers.
     pub async fn count_lost(&self) -> u64 {
-        let (archive, objects) = (&self.ports.archive, self.ports.config().scan_objects as usize);
+        let archive = &self.ports.archive;
+        let objects = self.ports.config().scan_objects as usize;
         let search = async {
             let page = archive
                 .read_page(PageRequest { namespace: None, after: None, objects, urgency: Urgency::Operator })
@@ -272,7 +276,8 @@ impl Scan {
     }
 
     async fn delete_prefixes(&self, folders: &[Scope]) -> Result<Vec<ObjectName>> {
-        let (upkeep, grace_ms) = (Arc::clone(&self.upkeep), self.ports.config().grace_ms());
+        let upkeep = Arc::clone(&self.upkeep);
+        let grace_ms = self.ports.config().grace_ms();
         let folders: Vec<_> =
             folders.iter().copied().filter(|folder| folder.session == Some(NameHash::PREFIXES)).collect();
         let search =
@@ -284,7 +289,8 @@ impl Scan {
     /// Returns the folders of a page that have had only keys for the whole grace time. The objects of the others may still be copied
     /// into the archive.
     fn old_unused_keys(&self, page: &ArchivePage) -> BTreeSet<Scope> {
-        let (mut since, runtime) = (self.only_keys.lock(), self.ports.runtime());
+        let mut since = self.only_keys.lock();
+        let runtime = self.ports.runtime();
         let used: BTreeSet<_> = page.folders.iter().map(|folder| folder.of_namespace()).collect();
         since.retain(|folder, _| !used.contains(folder) && !self.ports.archive.is_deleted(*folder));
         let is_old = |folder: &Scope| {
@@ -296,7 +302,8 @@ impl Scan {
     /// Deletes the keys of namespaces that have neither objects nor receipts, unless the cluster has them. Otherwise an old version of
     /// an object could still be decrypted.
     pub async fn delete_unused_keys(&self, only_keys: BTreeSet<Scope>) -> Result<()> {
-        let (ports, archive) = (&self.ports, &self.ports.archive);
+        let ports = &self.ports;
+        let archive = &self.ports.archive;
         let is_unused =
             |folder: Scope| archive.namespace_id(folder.namespace).is_none() && !ports.has_tombstone(folder);
         for folder in only_keys {

@@ -64,14 +64,16 @@ impl Scheduler {
     /// Runs until it is dropped, which can happen at any await.
     pub async fn run(self) {
         use Chore::*;
-        let (lifecycle, config) = (&self.lifecycle, self.lifecycle.ports.config());
+        let lifecycle = &self.lifecycle;
+        let config = self.lifecycle.ports.config();
         if let Err(error) = lifecycle.restores.builder.drop_unfinished().await {
             tracing::debug!(%error, "an unfinished restore stays until it expires");
         }
         let chores = [Heartbeat, List, Plan, Index, Sweep, Visit, Reminders, Scan, Release, FreeSpace, Prefixes];
         let mut jobs: FuturesUnordered<_> =
             chores.into_iter().map(|chore| self.chore_after(chore, Duration::ZERO)).collect();
-        let (mut lanes, mut running) = (Lanes::new(), BTreeMap::<Lane, BTreeSet<SessionName>>::new());
+        let mut lanes = Lanes::new();
+        let mut running = BTreeMap::<Lane, BTreeSet<SessionName>>::new();
         while let Some(end) = jobs.next().await {
             match end {
                 JobEnd::Chore(chore, result) => {
@@ -104,7 +106,8 @@ impl Scheduler {
     /// Returns what the archive cannot do while a chore fails, and the pause after a success.
     fn describe(&self, chore: Chore) -> (&'static str, Duration) {
         let Lifecycle { ports, ownership, survey, .. } = &*self.lifecycle;
-        let (interval, tick) = (ports.config().list_interval(), TICK.min(ports.config().list_interval()));
+        let interval = ports.config().list_interval();
+        let tick = TICK.min(ports.config().list_interval());
         let of_owner = if ownership.is_owner() && survey.has_listed() { interval } else { tick };
         match chore {
             Chore::Plan => ("follow the cluster", tick),
@@ -159,14 +162,16 @@ impl Scheduler {
     }
 
     async fn plan(&self) -> Result<Lanes> {
-        let (lifecycle, Lifecycle { ports, planner, .. }) = (&self.lifecycle, &*self.lifecycle);
+        let lifecycle = &self.lifecycle;
+        let Lifecycle { ports, planner, .. } = &*self.lifecycle;
         lifecycle.sweeper.follow_cluster().await?;
         lifecycle.report("read its objects", ports.archive.check_unlocked(None));
         lifecycle.report("repair sessions", planner.failed_repairs.result(ports));
         lifecycle.report("store sessions", planner.failed_uploads.result(ports));
         // The cluster's status says so if it has no majority.
         let is_alone = lifecycle.doubts.begin().await.is_ok_and(|alone_since_ms| alone_since_ms.is_some());
-        let (searcher, began) = (Arc::clone(lifecycle), ports.runtime().now());
+        let searcher = Arc::clone(lifecycle);
+        let began = ports.runtime().now();
         let search = move || {
             searcher.survey.forget_idle();
             searcher.doubts.forget_ended();

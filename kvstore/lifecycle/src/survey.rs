@@ -52,7 +52,9 @@ impl Survey {
         locator: &Arc<Locator>,
         sweeper: &Arc<Sweeper>,
     ) -> Arc<Self> {
-        let (ownership, locator, sweeper) = (Arc::clone(ownership), Arc::clone(locator), Arc::clone(sweeper));
+        let ownership = Arc::clone(ownership);
+        let locator = Arc::clone(locator);
+        let sweeper = Arc::clone(sweeper);
         Arc::new(Self {
             ports: ports.clone(),
             ownership,
@@ -70,7 +72,8 @@ impl Survey {
     }
 
     pub(crate) async fn round(&self) -> Result<()> {
-        let (runtime, began) = (self.ports.runtime(), self.ports.runtime().now());
+        let runtime = self.ports.runtime();
+        let began = self.ports.runtime().now();
         let branches = self.list().await.inspect_err(|_| self.ports.host.notice(LifecycleEvent::ListingFailed))?;
         // This also covers objects that were being read while a namespace changed.
         self.ports.archive.needs_indexing.notify_one();
@@ -82,7 +85,8 @@ impl Survey {
     }
 
     async fn list(&self) -> Result<ByPrefix> {
-        let (ports, archive) = (&self.ports, Arc::clone(&self.ports.archive));
+        let ports = &self.ports;
+        let archive = Arc::clone(&self.ports.archive);
         let is_known = self.ownership.known().await.is_ok();
         let alone_since_ms = self.ownership.alone_since_ms().filter(|_| is_known);
         let since = ports.log.table().last_departure();
@@ -99,7 +103,8 @@ impl Survey {
         // A receipt can be the only trace of a lost session, so one listing is not enough.
         let list = || archive.marks.receipts_between(None, None, archive.config.listed_objects as usize);
         let (first, second) = futures_util::future::try_join(list(), list()).await?;
-        let (receipts, has_more) = ([first.0, second.0].concat(), first.1 || second.1);
+        let receipts = [first.0, second.0].concat();
+        let has_more = first.1 || second.1;
         let others = receipts
             .iter()
             .map(|receipt| receipt.copy.scope())
@@ -146,8 +151,9 @@ impl Survey {
     /// Returns the shared namespaces of a tenant that only the archive has. Only a former owner can have left them.
     pub(crate) async fn former_namespaces(&self, tenant: &str) -> Result<Vec<NameHash>> {
         self.ownership.known().await?;
-        let (archive, alone_since_ms, mut former) =
-            (&self.ports.archive, self.ownership.alone_since_ms(), self.former.lock().await);
+        let archive = &self.ports.archive;
+        let alone_since_ms = self.ownership.alone_since_ms();
+        let mut former = self.former.lock().await;
         if former.0.is_none() || former.0 != alone_since_ms {
             let pages = self.sample_namespaces().await?;
             let inventory = archive.inventory();

@@ -47,7 +47,9 @@ pub struct Sweeper {
 impl Sweeper {
     pub(crate) fn new(ports: &Ports, ownership: &Arc<Ownership>, census: &Arc<Census>) -> Arc<Self> {
         let (progress, removed, following) = Default::default();
-        let (ownership, census, started_ms) = (Arc::clone(ownership), Arc::clone(census), ports.host.steady_ms());
+        let ownership = Arc::clone(ownership);
+        let census = Arc::clone(census);
+        let started_ms = ports.host.steady_ms();
         Arc::new(Self { ports: ports.clone(), ownership, census, started_ms, progress, removed, following })
     }
 
@@ -55,7 +57,8 @@ impl Sweeper {
     pub(crate) async fn follow_cluster(self: &Arc<Self>) -> Result<Vec<Tombstone>> {
         let sweeper = Arc::clone(self);
         let follow = move || {
-            let (ports, _turn) = (&sweeper.ports, sweeper.following.lock());
+            let ports = &sweeper.ports;
+            let _turn = sweeper.following.lock();
             let tombstones = Tombstone::all(ports, None);
             ports.archive.set_deleted(tombstones.iter().map(|tombstone| tombstone.folder).collect());
             ports.follow_namespaces();
@@ -109,7 +112,8 @@ impl Sweeper {
     }
 
     async fn mark(&self, tombstone: &Tombstone, urgency: Urgency) -> Result<()> {
-        let (marks, Scope { namespace, session }) = (&self.ports.archive.marks, tombstone.folder);
+        let marks = &self.ports.archive.marks;
+        let Scope { namespace, session } = tombstone.folder;
         let Some(TombstoneCause::Deleted(uids)) =
             tombstone.cause.as_ref().filter(|_| !self.progress(tombstone).is_marked)
         else {
@@ -135,7 +139,8 @@ impl Sweeper {
     }
 
     pub(crate) async fn round(self: &Arc<Self>) -> Result<()> {
-        let (ports, removed) = (&self.ports, self.removed.lock().clone());
+        let ports = &self.ports;
+        let removed = self.removed.lock().clone();
         if ports.log.leads() && self.ownership.can_finish_takeover() {
             ports.log.barrier().await?;
             return self.take_over(self.follow_cluster().await?).await;
@@ -157,7 +162,8 @@ impl Sweeper {
 
     /// Replaces the tombstones by the deletions that the archive has recorded. Their folders may have been used again.
     async fn take_over(&self, tombstones: Vec<Tombstone>) -> Result<()> {
-        let (ports, marks) = (&self.ports, &self.ports.archive.marks);
+        let ports = &self.ports;
+        let marks = &self.ports.archive.marks;
         let end = |tombstone: Tombstone| async move {
             match tombstone.folder.session {
                 Some(_) => self.mark(&tombstone, Urgency::Background).await?,
@@ -189,7 +195,9 @@ impl Sweeper {
     }
 
     async fn sweep(&self, tombstone: Tombstone) -> Result<()> {
-        let (ports, Ports { archive, log, .. }, folder) = (&self.ports, &self.ports, tombstone.folder);
+        let ports = &self.ports;
+        let Ports { archive, log, .. } = &self.ports;
+        let folder = tombstone.folder;
         let emptied = self.progress(&tombstone).emptied;
         // A former leader or owner must not delete a folder that is in use again.
         let is_wanted = || async {

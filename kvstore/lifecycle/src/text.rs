@@ -68,7 +68,8 @@ fn hash_of_tokens(pieces: &[AppendedTokens], range: &Range<u64>) -> String {
 
 /// Returns the span for these consecutive pieces, without its place in a chain.
 pub(crate) fn span_of(pieces: &[AppendedTokens]) -> TextSpan {
-    let (first, end) = (pieces.first().map_or(0, |piece| piece.first), end_of(pieces));
+    let first = pieces.first().map_or(0, |piece| piece.first);
+    let end = end_of(pieces);
     TextSpan { first, end, hash: hash_of_tokens(pieces, &(first..end)), ..TextSpan::default() }
 }
 
@@ -96,7 +97,8 @@ pub(crate) async fn continuation(
         }
     }
     let level = make_way(&mut spans, session.tokens);
-    let (first, previous) = (spans.last().map_or(0, |last| last.end), objects[..spans.len()].last());
+    let first = spans.last().map_or(0, |last| last.end);
+    let previous = objects[..spans.len()].last();
     Ok(TextSpan {
         first,
         end: first,
@@ -153,7 +155,8 @@ impl<'a> TextReader<'a> {
 
     /// Returns the next token ids in as few pieces as appends allow, and none at the end.
     pub async fn next(&mut self) -> Result<Vec<AppendedTokens>> {
-        let (archive, first) = (self.archive, self.rest.first().map_or(0, |object| object.token_range().start));
+        let archive = self.archive;
+        let first = self.rest.first().map_or(0, |object| object.token_range().start);
         let (objects, rest) = self
             .rest
             .split_at(self.rest.partition_point(|object| object.token_range().start < first + MAX_SPAN_TOKENS));
@@ -185,7 +188,8 @@ impl<'a> TextReader<'a> {
 
 /// Returns the token ids of a piece that are in a range. `None`: it has none of them.
 pub(crate) fn part_of(piece: &AppendedTokens, range: Range<u64>) -> Option<AppendedTokens> {
-    let (first, end) = (range.start.max(piece.first), range.end.min(piece.first + piece.ids.len() as u64));
+    let first = range.start.max(piece.first);
+    let end = range.end.min(piece.first + piece.ids.len() as u64);
     let shortened = |c: &Content| Content { tokens: u64::from(c.tokens).min(end - c.first) as u32, ..c.clone() };
     (first < end).then(|| AppendedTokens {
         first,
@@ -214,7 +218,9 @@ mod tests {
 
     #[test]
     fn a_thousand_turns_are_written_at_most_twice_and_read_from_few_objects() {
-        let (mut spans, mut written, mut most) = (Vec::<TextSpan>::new(), 0, 0);
+        let mut spans = Vec::<TextSpan>::new();
+        let mut written = 0;
+        let mut most = 0;
         for end in (1..=1000).map(|turn| turn * 100) {
             let mut kept: Vec<_> = spans.iter().collect();
             let level = make_way(&mut kept, end);

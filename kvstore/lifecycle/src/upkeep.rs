@@ -62,7 +62,9 @@ impl Upkeep {
         locator: &Arc<Locator>,
         census: &Arc<Census>,
     ) -> Arc<Self> {
-        let (ownership, locator, census) = (Arc::clone(ownership), Arc::clone(locator), Arc::clone(census));
+        let ownership = Arc::clone(ownership);
+        let locator = Arc::clone(locator);
+        let census = Arc::clone(census);
         Arc::new(Self {
             ports: ports.clone(),
             ownership,
@@ -75,7 +77,8 @@ impl Upkeep {
 
     /// Returns the facts that do not depend on a listing. Take them before it, since it can lack all later objects.
     fn times(&self, folder: Scope) -> FolderFacts {
-        let (config, namespace) = (self.ports.config(), self.ports.namespace_of(folder));
+        let config = self.ports.config();
+        let namespace = self.ports.namespace_of(folder);
         FolderFacts {
             now_ms: self.ownership.passed_ms(),
             storage_ms: self.ownership.storage_ms().unwrap_or(0),
@@ -118,7 +121,8 @@ impl Upkeep {
 
     /// Returns the objects of a folder that nobody has needed for some time, as far as the inventory knows.
     pub fn unneeded(&self, folder: Scope, for_ms: u64) -> Vec<ObjectName> {
-        let (archive, young_ms) = (&self.ports.archive, self.ownership.passed_ms().saturating_sub(for_ms));
+        let archive = &self.ports.archive;
+        let young_ms = self.ownership.passed_ms().saturating_sub(for_ms);
         if folder.session == Some(NameHash::PREFIXES) {
             let mut names = archive
                 .inventory()
@@ -146,11 +150,14 @@ impl Upkeep {
         expired: Option<&ExpiredSession>,
         urgency: Urgency,
     ) -> Result<FolderVisit> {
-        let (ports, Ports { archive, log, .. }) = (&self.ports, &self.ports);
-        let (mut visit, mut seems_lost) = (FolderVisit::default(), false);
+        let ports = &self.ports;
+        let Ports { archive, log, .. } = &self.ports;
+        let mut visit = FolderVisit::default();
+        let mut seems_lost = false;
         for _ in 0..MAX_STEPS {
             let since = log.table().last_departure();
-            let (times, was_owner) = (self.times(scope), self.ownership.is_owner());
+            let times = self.times(scope);
+            let was_owner = self.ownership.is_owner();
             let folder = self.locator.look(scope, None, urgency).await?;
             log.barrier().await?;
             if archive.namespace_id(scope.namespace).is_none() {
@@ -228,7 +235,8 @@ impl Upkeep {
 
     /// Returns `false` for the deletion of an abandoned upload that no visit has decided a grace time ago.
     fn is_confirmed(&self, folder: Scope, step: &FolderStep) -> bool {
-        let (mut abandoned, runtime) = (self.abandoned.lock(), self.ports.runtime());
+        let mut abandoned = self.abandoned.lock();
+        let runtime = self.ports.runtime();
         let before = abandoned.remove(&folder);
         let FolderStep::DeleteAbandoned(names) = step else { return true };
         let since = before.filter(|(name, _)| *name == names[0]).map_or(runtime.now(), |(_, since)| since);
@@ -261,7 +269,8 @@ impl Upkeep {
 
     /// Writes the token ids of a copy again, so that its former objects become orphans.
     async fn drop_blocks(&self, copy: &SessionCopy, written_ms: Option<u64>, since: u64) -> Result<()> {
-        let (ports, id) = (&self.ports, copy.last.name.copy);
+        let ports = &self.ports;
+        let id = copy.last.name.copy;
         let Some((namespace, name)) = ports.namespace_of(id.scope()).zip(ports.name_of(copy)) else { return Ok(()) };
         let first = ObjectDescription {
             first_block: 0,
@@ -273,7 +282,8 @@ impl Upkeep {
         };
         let mut upload = ports.archive.upload(id, namespace.handle(), first, None).await?;
         written_ms.inspect(|ms| upload.backdate(*ms));
-        let (mut text, mut previous) = (TextReader::new(&ports.archive, copy), None);
+        let mut text = TextReader::new(&ports.archive, copy);
+        let mut previous = None;
         loop {
             let tokens = text.next().await?;
             let span = TextSpan { previous, ..span_of(&tokens) };
@@ -306,10 +316,13 @@ impl Upkeep {
 
     /// Visits the folders whose reminders are due, if this node is the leader.
     pub(crate) async fn follow_reminders(&self) -> Result<()> {
-        let (marks, mut after, mut result) = (&self.ports.archive.marks, None, Ok(()));
+        let marks = &self.ports.archive.marks;
+        let mut after = None;
+        let mut result = Ok(());
         while self.ports.log.leads() && self.ownership.is_owner() {
             let mut due = marks.reminders(after).await?;
-            let (listed, now_ms) = (due.len(), self.ownership.passed_ms());
+            let listed = due.len();
+            let now_ms = self.ownership.passed_ms();
             due.retain(|reminder| reminder.due_ms <= now_ms);
             after = due.last().copied().filter(|_| due.len() == listed);
             due.retain(|reminder| reminder.folder.session != Some(NameHash::PREFIXES));

@@ -94,7 +94,8 @@ impl Uploads {
 
     /// Uploads the branches of a session that have no copy, and then a state of it at which all had one.
     pub(crate) async fn upload(&self, place: &SessionPlace, what: UploadOf) -> Result<()> {
-        let (ports, mut given_up) = (&self.ports, Vec::new());
+        let ports = &self.ports;
+        let mut given_up = Vec::new();
         for _ in 0..MAX_SEARCHES {
             ports.log.barrier().await?;
             let (session, all) = {
@@ -146,9 +147,10 @@ impl Uploads {
     }
 
     pub(crate) async fn upload_state(&self, place: &SessionPlace, session: &Session, what: UploadOf) -> Result<()> {
-        let (Ports { archive, blocks, .. }, SessionPlace { namespace, name, folder }) = (&self.ports, place);
-        let (writer, current) =
-            (self.writer(namespace, folder.copy(session.uid)), self.ports.current_blocks(namespace));
+        let Ports { archive, blocks, .. } = &self.ports;
+        let SessionPlace { namespace, name, folder } = place;
+        let writer = self.writer(namespace, folder.copy(session.uid));
+        let current = self.ports.current_blocks(namespace);
         let _hold = match session.residence.is_archived && what != UploadOf::State {
             // Another node may have uploaded this state.
             true => archive.refresh(*folder, Urgency::Background).await?,
@@ -198,7 +200,8 @@ impl Uploads {
             tokens = text::fill(&**blocks, session, &mut span).await?;
         }
         upload.add_tokens(span, tokens).await?;
-        let (state, now) = (ArchivedSession::of(&name.id, session), self.ports.stored(name));
+        let state = ArchivedSession::of(&name.id, session);
+        let now = self.ports.stored(name);
         // The archive could not tell that this state is the older one.
         if now
             .map(|now| ArchivedSession::of(&name.id, &now))
@@ -206,8 +209,8 @@ impl Uploads {
         {
             return Ok(());
         }
-        let (branches, omits_blocks) =
-            (branches::ids(&self.ports.log.table(), name), wanted.len() < digests.len() && !had_all);
+        let branches = branches::ids(&self.ports.log.table(), name);
+        let omits_blocks = wanted.len() < digests.len() && !had_all;
         upload.end(ArchivedSession { branches, omits_blocks, ..state });
         writer.write(&mut upload).await.map(drop)
     }
@@ -217,7 +220,8 @@ impl Uploads {
     /// # Errors
     /// If a request fails.
     pub async fn upload_prefix(&self, namespace: &NamespaceRecord, digests: &[Digest]) -> Result<bool> {
-        let (archive, writer) = (&self.ports.archive, self.writer(namespace, self.ports.folder_of(namespace).copy(0)));
+        let archive = &self.ports.archive;
+        let writer = self.writer(namespace, self.ports.folder_of(namespace).copy(0));
         let archived = digests.iter().take_while(|digest| archive.has_block(namespace.handle(), digest)).count();
         if writer.alone_since_ms.is_none()
             || archive.is_deleted(writer.id.scope())

@@ -26,8 +26,9 @@ impl<'a> CopyWriter<'a> {
         let Self { ports, namespace, .. } = *self;
         let parent_key =
             ports.blocks.keys(namespace.handle(), &archived[archived.len().saturating_sub(1)..]).await.pop().flatten();
-        let (tenant, name, layout) =
-            (ports.log.tenant_name(namespace.tenant), namespace.name.clone(), namespace.layout.clone());
+        let tenant = ports.log.tenant_name(namespace.tenant);
+        let name = namespace.name.clone();
+        let layout = namespace.layout.clone();
         let first = ObjectDescription {
             namespace: ArchivedNamespace { tenant, name, layout },
             weights_id: namespace.weights_id.clone(),
@@ -100,7 +101,8 @@ impl<'a> CopyWriter<'a> {
 
     /// Fails if the session or the namespace was deleted. It needs a majority, so a node that is cut off uploads nothing.
     async fn check(&self) -> Result<()> {
-        let (Self { ports, namespace, id, .. }, log) = (*self, &self.ports.log);
+        let Self { ports, namespace, id, .. } = *self;
+        let log = &self.ports.log;
         self.ownership.check_upload(id.scope()).await?;
         log.barrier().await?;
         let now = log.namespace(namespace.id);

@@ -9,8 +9,9 @@ use kvkeep_tests::{Node, Options, layouts, payload};
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_default_is_raised_for_a_large_durable_part() {
     const LARGE: usize = 10 << 20;
-    let (mut node, keys, layout) =
-        (Node::start(Options::default()), payload::prefix(1, 1), layouts::any_size(32 << 20));
+    let mut node = Node::start(Options::default());
+    let keys = payload::prefix(1, 1);
+    let layout = layouts::any_size(32 << 20);
     let ns = node.client().await.register_namespace("chat", &layout, "weights-1").await.unwrap();
     store(&ns, &keys, LARGE, Durability::Durable).await;
     node.terminate().await;

@@ -27,7 +27,8 @@ impl ClockRecord {
     /// Records the trusted time until the node stops, so that a wrong clock does not vouch for itself at the next start.
     pub async fn keep(self, clock: Arc<Clock>, stopping: tokio_util::sync::CancellationToken) {
         while !stopping.is_cancelled() {
-            let (path, text) = (self.0.clone(), format!("{}\n", clock.trusted_unix_ms()));
+            let path = self.0.clone();
+            let text = format!("{}\n", clock.trusted_unix_ms());
             if let Ok(Err(error)) = tokio::task::spawn_blocking(move || files::replace(&path, text.as_bytes())).await {
                 tracing::warn!(%error, path = %self.0.display(), "cannot record the time for the next start");
             }

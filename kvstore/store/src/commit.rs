@@ -48,7 +48,8 @@ impl BlockStore {
         parts: Vec<(ReservationId, Vec<u32>)>,
     ) -> Vec<(ReservationId, Result<CommittedPart>)> {
         let commit = Commit { store: self, caller, info };
-        let (mut results, mut waiting) = (Vec::with_capacity(parts.len()), FuturesOrdered::new());
+        let mut results = Vec::with_capacity(parts.len());
+        let mut waiting = FuturesOrdered::new();
         for (n, slice) in parts.chunks(SLICE_PARTS).enumerate() {
             if n > 0 {
                 tokio::task::yield_now().await;
@@ -109,7 +110,8 @@ impl Commit<'_> {
     fn take(&self, id: ReservationId, client_sums: &[u32]) -> Result<TakenPart> {
         let mut reservation = self.store.reservations.lock().take(id, self.caller.tenant)?;
         reservation.accept_lent(client_sums);
-        let (written, wanted) = (reservation.written, reservation.meta.len);
+        let written = reservation.written;
+        let wanted = reservation.meta.len;
         if reservation.slot.is_some() && written != wanted {
             self.store.reservations.lock().give_back(id, reservation);
             return Err(Error::new(ErrorKind::WrongSize, "the part is not complete; write the rest, then commit")
@@ -121,7 +123,8 @@ impl Commit<'_> {
     }
 
     fn publish(&self, reservation: &mut Reservation, slot: Reserved, client_sums: &[u32]) -> Result<PublishedPart> {
-        let (store, PartMeta { durability, retained_by, .. }) = (self.store, &reservation.meta);
+        let store = self.store;
+        let PartMeta { durability, retained_by, .. } = &reservation.meta;
         let promise = store.promises.promise_now(*durability, *retained_by, reservation.ttl);
         let mut meta = reservation.meta.clone().promised(promise);
         let peaks = reservation.sums.peaks;
@@ -202,7 +205,8 @@ impl Commit<'_> {
 
     /// Returns an event for each part that was new.
     fn insert(&self, mut directory: DirectoryGuard<'_>, parts: &mut [NewEntry<'_>]) -> Vec<Option<PendingEvent>> {
-        let (store, now) = (self.store, self.store.clock.policy());
+        let store = self.store;
+        let now = self.store.clock.policy();
         warm_for_change(&directory, parts.iter().map(|(_, part)| &part.meta.id.digest));
         for (reservation, PublishedPart { meta, namespace, slot, place, inserted, .. }) in parts.iter_mut() {
             let result =
@@ -243,7 +247,8 @@ impl Commit<'_> {
     }
 
     async fn store_part(&self, reservation: &Reservation, mut part: PublishedPart) -> Result<CommittedPart> {
-        let (store, durability) = (self.store, reservation.meta.durability);
+        let store = self.store;
+        let durability = reservation.meta.durability;
         // A durable part becomes visible only when it is durable. Otherwise a client could depend on a part that a power cut
         // removes.
         if durability == Durability::Durable {

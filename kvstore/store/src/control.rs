@@ -14,10 +14,13 @@ impl BlockStore {
             (reservations.count(), reservations.bytes())
         };
         let directory = self.storage.directory.lock();
-        let (stored, leases, leased_blocks) =
-            (directory.totals(), directory.leases().lease_count(), directory.leases().leased_blocks());
-        let (pinned_blocks, ghosts) = (directory.promises().pinned(), directory.eviction().ghosts());
-        let (cold_blocks, directory_bytes) = (directory.cold_blocks(), directory.bytes());
+        let stored = directory.totals();
+        let leases = directory.leases().lease_count();
+        let leased_blocks = directory.leases().leased_blocks();
+        let pinned_blocks = directory.promises().pinned();
+        let ghosts = directory.eviction().ghosts();
+        let cold_blocks = directory.cold_blocks();
+        let directory_bytes = directory.bytes();
         drop(directory);
         let (durable_bytes, durable_limit_bytes) = self.nvme_writer.durable_space.in_tier().unwrap_or_default();
         StoreUsage {

@@ -203,7 +203,8 @@ mod tests {
 
     #[test]
     fn a_copy_is_found_at_once_and_counted_with_a_full_slice_or_by_the_next_exclusive_holder() {
-        let ((lock, ids), place) = (filled(SLICE_KEYS + 2), NvmePlace::from_raw(1).unwrap());
+        let (lock, ids) = filled(SLICE_KEYS + 2);
+        let place = NvmePlace::from_raw(1).unwrap();
         let add = |id| lock.add_copy(id, Version(1), Placed::Lower(place), || ()).is_some();
         for (n, id) in (1..).zip(&ids) {
             assert!(add(id));

@@ -148,7 +148,9 @@ impl DramEvictor {
         purpose: Purpose,
         deadline: tokio::time::Instant,
     ) -> Option<Reserved> {
-        let (mut waited, mut evictions, mut evicted) = (false, 0, false);
+        let mut waited = false;
+        let mut evictions = 0;
+        let mut evicted = false;
         let mut freed_in_vain = 0;
         // Register before checking, so that memory that is freed in between is not missed.
         let mut freed = std::pin::pin!(self.storage.slot_freed.notified());
@@ -254,7 +256,8 @@ impl DramEvictor {
     /// Frees at least `bytes` of DRAM, or as much as a slice of victims has. Returns how many. `InTurn` also waits for a victim that is
     /// being written to NVMe: the end of the write, or of a lease, wakes the evictor.
     fn evict_dram(&self, bytes: u64, choice: VictimChoice) -> u64 {
-        let (mut freed, mut demoted) = (0, 0);
+        let mut freed = 0;
+        let mut demoted = 0;
         for _ in 0..VICTIMS_PER_SLICE {
             if freed >= bytes || demoted >= SLICE_KEYS {
                 break;
@@ -284,7 +287,8 @@ impl DramEvictor {
 
     /// Most victims are on NVMe and not leased. The directory alone decides about those, so they share one lock.
     fn demote(&self, bytes: u64, choice: VictimChoice) -> EvictionBatch {
-        let (mut batch, now) = (EvictionBatch::new(Level::Upper, bytes), self.clock.policy());
+        let mut batch = EvictionBatch::new(Level::Upper, bytes);
+        let now = self.clock.policy();
         let mut directory = self.storage.directory.lock();
         directory.eviction_mut().evict(&mut batch, choice, now);
         let mut journal = self.storage.journal.take_over(directory);
@@ -300,7 +304,8 @@ impl DramEvictor {
     /// Drops a copy, unless it was removed or must stay now: the lock of the directory was released after the victim was
     /// chosen.
     fn drop_dram(&self, part: &Located) -> bool {
-        let (id, now) = (part.id, self.clock.policy());
+        let id = part.id;
+        let now = self.clock.policy();
         let mut directory = self.storage.directory.lock();
         if !directory.locate(&id.digest, id.group, id.rank).is_some_and(|found| self.may_drop(&found, false)) {
             return false;
@@ -414,7 +419,8 @@ impl DramEvictor {
     /// others if NVMe has them, to leave their memory to the first ones.
     pub async fn evict_tail(&self, digests: &[Digest]) -> usize {
         let room = self.storage.arena.space().capacity_bytes / 100 * u64::from(100 - self.high_watermark_percent);
-        let (mut fits, mut bytes) = (0, 0);
+        let mut fits = 0;
+        let mut bytes = 0;
         for slice in digests.chunks(SLICE_KEYS) {
             for digest in slice {
                 let parts = self.storage.located(digest);

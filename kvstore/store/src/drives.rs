@@ -30,7 +30,8 @@ pub(super) fn open(config: &StoreConfig, warnings: &mut Vec<String>) -> Result<(
     if folders.is_empty() || own.read_dir().is_ok_and(|mut files| files.next().is_some()) {
         folders.push((None, own, folders.is_empty()));
     }
-    let (mut drives, mut io_engine) = (Vec::new(), String::new());
+    let mut drives = Vec::new();
+    let mut io_engine = String::new();
     for (lock, folder, may_grow) in folders {
         let options = DiskOptions { queue_depth: config.nvme.max_queue_depth };
         let opened = probe::open(&folder, !config.nvme.no_io_uring, options)?;
@@ -78,7 +79,8 @@ pub(super) async fn watch(storage: Arc<Storage>, tasks: Tasks) {
 }
 
 async fn hide(storage: &Storage, lost: &LostSegments) {
-    let (mut cursor, mut parts) = (Some(0), 0);
+    let mut cursor = Some(0);
+    let mut parts = 0;
     while let Some(at) = cursor {
         let views;
         (views, cursor) = storage.directory.lock().scan(at, SLICE_KEYS as u32);

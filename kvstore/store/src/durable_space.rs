@@ -59,7 +59,8 @@ impl DurableSpace {
     /// # Errors
     /// `Full`; `TooLarge` if the quota is smaller than the part.
     pub(super) async fn grant(&self, tenant: TenantId, len: u32, is_token_ids: bool) -> Result<DurableGrant<'_>> {
-        let (quota, bytes) = (self.quotas.quota(tenant, Level::Lower).map(|_| tenant), u64::from(len));
+        let quota = self.quotas.quota(tenant, Level::Lower).map(|_| tenant);
+        let bytes = u64::from(len);
         loop {
             let mut ended = std::pin::pin!(self.ended.notified());
             ended.as_mut().enable();

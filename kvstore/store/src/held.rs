@@ -101,7 +101,8 @@ impl HeldParts {
         let Some(Ok(shares)) = is_held.then(|| Arc::clone(&self.shares).try_acquire_many_owned(shares())) else {
             return self.behind.push(meta, slot, keep, dirty).await;
         };
-        let (meta, since) = (meta.clone(), Instant::now());
+        let meta = meta.clone();
+        let since = Instant::now();
         self.parts.lock().push(HeldPart { meta, since, slot, keep, dirty, _shares: shares });
         self.added.notify_one();
     }
@@ -160,14 +161,16 @@ impl HeldParts {
         for slice in digests.chunks(SLICE_KEYS) {
             let mut dropped = Vec::new();
             {
-                let (namespaces, mut directory) = (self.namespaces.read(), self.storage.directory.lock());
+                let namespaces = self.namespaces.read();
+                let mut directory = self.storage.directory.lock();
                 for digest in slice {
                     let leave = || PooledDirectory(&mut directory).hand_over(digest);
                     let Some(parts) = namespaces.contains(&namespace).then(leave).flatten() else {
                         staying.push(*digest);
                         continue;
                     };
-                    let (what, why) = (HistoryEvent::Evicted, Some(MissReason::Evicted));
+                    let what = HistoryEvent::Evicted;
+                    let why = Some(MissReason::Evicted);
                     let record = |part| (part, Some(self.storage.journal.record(digest, what, why, Tier::Dram, None)));
                     dropped.extend(parts.into_iter().map(record));
                 }

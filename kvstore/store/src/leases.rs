@@ -63,7 +63,8 @@ impl Leases {
         digests: &[Digest],
         info: &RequestInfo,
     ) -> Result<(Option<LeaseId>, Vec<bool>)> {
-        let (mut granted, mut held) = (None, Vec::with_capacity(digests.len()));
+        let mut granted = None;
+        let mut held = Vec::with_capacity(digests.len());
         for slice in digests.chunks(SLICE_KEYS) {
             let mut directory = self.storage.directory.lock();
             let (lease, now) =

@@ -52,10 +52,15 @@ impl BlockStore {
         catalogue: KnownNamespaces<'_>,
     ) -> Result<(Arc<Self>, Background)> {
         let Recovered { directory, arena, nvme, refused, report } = Recovery::new(&config, &clock, &catalogue).run()?;
-        let (limits, nvme_bytes, views) = (&config.limits, config.nvme.bytes, catalogue.views);
+        let limits = &config.limits;
+        let nvme_bytes = config.nvme.bytes;
+        let views = catalogue.views;
         let journal = BlockJournal::new(limits.max_history as usize, limits.max_events as usize);
         let storage = Storage::new(directory, arena, nvme, journal);
-        let (tasks, rates, mapped, unsaved) = (Tasks::default(), Arc::default(), Arc::default(), Arc::default());
+        let tasks = Tasks::default();
+        let rates = Arc::default();
+        let mapped = Arc::default();
+        let unsaved = Arc::default();
         let reservations = Arc::new(Mutex::new(Reservations::new(limits.max_reserved_bytes.0)));
         let (write_queue, jobs) = WriteQueue::new(config.dram.max_dirty_bytes.0);
 
@@ -126,7 +131,8 @@ impl BlockStore {
 
     /// Starts the background work.
     pub fn start(&self, Background { jobs, refused }: Background) {
-        let (tasks, storage) = (&self.tasks, Arc::clone(&self.storage));
+        let tasks = &self.tasks;
+        let storage = Arc::clone(&self.storage);
         self.write_behind.start(tasks, jobs, self.report.adopted_slots > 0);
         tasks.spawn(async move { storage.free_places(&refused).await });
         self.dram_evictor.start(tasks);
@@ -146,7 +152,8 @@ impl BlockStore {
         self.held.drain(write_until).await;
         self.write_queue.drain(write_until).await;
         self.quota_enforcer.enforce().await;
-        let (warm_set, learner) = (Arc::clone(&self.warm_set), Arc::clone(&self.learner));
+        let warm_set = Arc::clone(&self.warm_set);
+        let learner = Arc::clone(&self.learner);
         let saved = tokio::task::spawn_blocking(move || {
             warm_set.save();
             learner.save_learned();
@@ -166,7 +173,8 @@ impl BlockStore {
     }
 
     async fn save_snapshot(&self, nvme: NvmeStore, until: std::time::Instant) {
-        let (storage, unsaved) = (Arc::clone(&self.storage), Arc::clone(&self.unsaved));
+        let storage = Arc::clone(&self.storage);
+        let unsaved = Arc::clone(&self.unsaved);
         let folder = self.config.data_dir.join("nvme");
         let save = move || {
             // No client is left, so the lock delays nobody.

@@ -45,7 +45,8 @@ pub struct SlotLoan {
 impl SlotLoan {
     /// Begins a loan of slots in these files.
     pub fn new(store: &Arc<BlockStore>, caller: Caller, files: &[u64]) -> Self {
-        let (store, files) = (Arc::clone(store), files.iter().copied().collect());
+        let store = Arc::clone(store);
+        let files = files.iter().copied().collect();
         Self { store, caller, files, bytes: 0, parts: Vec::new(), reserved: Vec::new(), reservations: Vec::new() }
     }
 
@@ -73,7 +74,8 @@ impl SlotLoan {
     /// Lets these reservations end with the loan, and lends all of their slots for writing, or none. Returns the file and offset of
     /// each lent slot. An upgrade has no slot.
     pub fn lend_reserved(&mut self, ids: Vec<ReservationId>) -> Vec<(u64, u64)> {
-        let (store, tenant) = (Arc::clone(&self.store), self.caller.tenant);
+        let store = Arc::clone(&self.store);
+        let tenant = self.caller.tenant;
         let mut reservations = store.reservations.lock();
         let taken: Vec<_> = ids.iter().filter_map(|id| Some((*id, reservations.take(*id, tenant).ok()?))).collect();
         let slots = || taken.iter().filter_map(|(_, reservation)| reservation.slot.as_ref());

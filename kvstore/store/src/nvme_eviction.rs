@@ -102,7 +102,8 @@ impl NvmeEvictor {
 
     /// Frees at least `bytes` of NVMe, or as much as possible. Returns how many.
     async fn evict_nvme(&self, choice: VictimChoice, bytes: u64) -> u64 {
-        let (mut freed, mut dropped) = (0, Vec::new());
+        let mut freed = 0;
+        let mut dropped = Vec::new();
         while freed < bytes && dropped.len() < NVME_EVICT_PARTS {
             let (more_bytes, more) = self.take_victims(choice, bytes - freed);
             if more.is_empty() {
@@ -117,12 +118,14 @@ impl NvmeEvictor {
 
     /// Removes the copies of a slice of victims from the directory, under one lock.
     fn take_victims(&self, choice: VictimChoice, bytes: u64) -> (u64, Vec<DroppedPart>) {
-        let (mut batch, now) = (EvictionBatch::new(Level::Lower, bytes), self.clock.policy());
+        let mut batch = EvictionBatch::new(Level::Lower, bytes);
+        let now = self.clock.policy();
         let mut directory = self.storage.directory.lock();
         directory.eviction_mut().evict(&mut batch, choice, now);
         let mut journal = self.storage.journal.take_over(directory);
         let dropped = Vec::from_iter(batch.parts.into_iter().map(|(part, worth)| {
-            let (what, why) = (HistoryEvent::Evicted, Some(MissReason::Evicted));
+            let what = HistoryEvent::Evicted;
+            let why = Some(MissReason::Evicted);
             let record = || journal.record(&part.id.digest, what, why, Tier::Nvme, worth);
             // A copy in DRAM stays.
             (Located { slot: None, ..part }, part.slot.is_none().then(record))

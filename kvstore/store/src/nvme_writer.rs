@@ -120,7 +120,8 @@ impl NvmeWriter {
         self.evictor.keep_nvme_quota(meta.tenant, meta.len).await?;
         let encoding = self.compression.encoding_of(meta);
         let least_bytes = if encoding == Encoding::RAW { meta.len } else { meta.len / 2 };
-        let (mut tries, mut failed_drives) = (0, 0);
+        let mut tries = 0;
+        let mut failed_drives = 0;
         let max_tries = if is_token_ids { MAX_TOKEN_TRIES } else { MAX_NVME_TRIES };
         while tries < max_tries {
             let made = self.evictor.made();
@@ -184,7 +185,8 @@ impl NvmeWriter {
     /// `Io` if the device or the index failed.
     pub async fn flush_blocks(&self, digests: &[Digest]) -> Result<()> {
         let Some(nvme) = &self.storage.nvme else { return Ok(()) };
-        let (mut copies, mut unwritten) = (Vec::new(), Vec::new());
+        let mut copies = Vec::new();
+        let mut unwritten = Vec::new();
         for slice in digests.chunks(SLICE_KEYS) {
             tokio::task::yield_now().await;
             let directory = self.storage.directory.lock();

@@ -32,7 +32,9 @@ impl Prefetcher {
 
     /// Starts loading parts into DRAM in the background. Returns (started, already there, refused).
     pub fn prefetch(self: &Arc<Self>, caller: Caller, digests: &[Digest]) -> (u32, u32, u32) {
-        let (mut started, mut already, mut refused) = (0, 0, 0);
+        let mut started = 0;
+        let mut already = 0;
+        let mut refused = 0;
         for slice in digests.chunks(SLICE_KEYS) {
             for located in slice.iter().flat_map(|d| self.storage.located(d)) {
                 if located.slot.is_some() {

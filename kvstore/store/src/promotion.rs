@@ -36,7 +36,9 @@ impl Promoter {
         if found.place.is_none() {
             return ReadOutcome::Again;
         }
-        let (promoter, found, key) = (Arc::clone(self), *found, key.cloned());
+        let promoter = Arc::clone(self);
+        let found = *found;
+        let key = key.cloned();
         let promote = move || async move { promoter.promote(caller, &found, key).await };
         self.reads.join(found.id, found.version, promote).await
     }

@@ -40,7 +40,8 @@ pub async fn read_batch(
     if found.is_empty() {
         return;
     }
-    let (mut parts, mut bytes) = (0, 0);
+    let mut parts = 0;
+    let mut bytes = 0;
     let expect = |n: usize| expected(&found[n].1, reads[found[n].0].key.clone());
     RecordBatch::read(nvme, &places).await.decode(expect, |n, meta, part| {
         if deliver(found[n].0, meta, part) {

@@ -38,7 +38,8 @@ fn write_frame(file: &mut File, bytes: &[u8]) -> io::Result<()> {
 }
 
 fn read_frame(file: &mut impl io::Read) -> Option<Vec<u8>> {
-    let (mut head, mut bytes) = ([[0; 4]; 2], Vec::new());
+    let mut head = [[0; 4]; 2];
+    let mut bytes = Vec::new();
     file.read_exact(head.as_flattened_mut()).ok()?;
     let [len, crc] = head.map(u32::from_le_bytes);
     file.take(len.into()).read_to_end(&mut bytes).ok()?;
@@ -86,7 +87,8 @@ pub fn load(
 ) -> Option<(Directory, SavedSpace)> {
     let mut file = BufReader::new(File::open(path(folder)).ok()?);
     read_frame(&mut file).filter(|found| *found == format())?;
-    let (space, mut filling) = (SavedSpace(read_frame(&mut file)?), Filling::new(directory));
+    let space = SavedSpace(read_frame(&mut file)?);
+    let mut filling = Filling::new(directory);
     let (read, loaded) = in_two_threads(
         |batches| read_batches(&mut file, max_part_bytes, batches),
         |(handle, parts)| filling.add(handle, &*namespace(handle).ok_or(())?, &parts).map_err(drop),

@@ -57,7 +57,8 @@ mod tests {
 
     #[test]
     fn a_part_waits_for_a_pause_but_not_for_long_and_not_if_it_is_needed() {
-        let (mut pacing, start) = (WritePacing::default(), Instant::now());
+        let mut pacing = WritePacing::default();
+        let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
         pacing.note_get(at(50));
         assert_eq!([149, 150].map(|now| pacing.is_due(at(0), false, at(now))), [false, true]);
@@ -70,7 +71,8 @@ mod tests {
 
     #[test]
     fn gets_hold_up_a_backlog_for_a_second_unless_a_put_or_an_eviction_comes() {
-        let (mut pacing, start) = (WritePacing::default(), Instant::now());
+        let mut pacing = WritePacing::default();
+        let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
         pacing.note_put(at(4999));
         for now in (5000..9000).step_by(10) {

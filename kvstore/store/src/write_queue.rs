@@ -127,7 +127,8 @@ impl WriteQueue {
         let permit =
             if keep { room.acquire_many_owned(permits).await.ok() } else { room.try_acquire_many_owned(permits).ok() };
         permit.is_some_and(|bytes| {
-            let (meta, queued) = (meta.clone(), Instant::now());
+            let meta = meta.clone();
+            let queued = Instant::now();
             let job = WriteBehindJob { meta, slot, keep, then_drop: false, queued, _bytes: bytes, _dirty: dirty };
             self.queue.send(job).is_ok()
         })
@@ -143,7 +144,8 @@ impl WriteQueue {
             let Some(meta) = arena.pin(slot).and_then(|pinned| pinned.meta().ok()) else { continue };
             let permits = self.permits(meta.len);
             let Ok(bytes) = Arc::clone(&self.bytes).try_acquire_many_owned(permits) else { return false };
-            let (dirty, queued) = (self.keep_in_dram(&meta), Instant::now());
+            let dirty = self.keep_in_dram(&meta);
+            let queued = Instant::now();
             let job = WriteBehindJob { meta, slot, keep: false, then_drop, queued, _bytes: bytes, _dirty: dirty };
             // If the node is stopping, nothing is written any more.
             let _ = self.queue.send(job);
@@ -193,7 +195,8 @@ mod tests {
             len: 100,
             sums: ChunkSums::default(),
         };
-        let (first, second) = (behind.keep_in_dram(&meta(1)), behind.keep_in_dram(&meta(2)));
+        let first = behind.keep_in_dram(&meta(1));
+        let second = behind.keep_in_dram(&meta(2));
         drop(first);
         let is_dirty = |version| behind.is_dirty(&meta(version).id, Version(version));
         assert!(!is_dirty(1) && is_dirty(2));

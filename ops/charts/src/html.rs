@@ -30,7 +30,8 @@ impl Chart {
 
     fn figure(&self, widths: &[(&str, u32)]) -> String {
         let (places, texts): (Vec<_>, Vec<_>) = self.values().into_iter().unzip();
-        let (x_title, y_title) = (escape(&self.x.title), escape(&self.y.title));
+        let x_title = escape(&self.x.title);
+        let y_title = escape(&self.y.title);
         let drawing = |(class, width): &(&str, u32)| {
             let (svg, pixels) = svg::draw(self, *width, &places);
             let pixels = pixels.iter().map(|(x, y)| format!("{x},{y}")).collect::<Vec<_>>().join(" ");
@@ -67,7 +68,8 @@ impl Chart {
             self.series.iter().flat_map(|series| series.points.iter().map(move |point| (series, point))).collect();
         points.retain(|(_, point)| !point.is_gap());
         points.sort_by(|(_, a), (_, b)| a.x.total_cmp(&b.x));
-        let (x, y) = (self.x.quantity, self.y.quantity);
+        let x = self.x.quantity;
+        let y = self.y.quantity;
         let value = |together: &[(&Series, &Point)]| {
             let (series, point) = together[0];
             let text = if self.x.is_time() {
@@ -98,7 +100,8 @@ mod tests {
     fn the_text_of_users_stays_text() {
         let name = "\"><img src=x>";
         let series = Series::dots(name, 0, [Point::new(1.0, 0.5), Point::new(2.0, 0.5).text(name)]);
-        let (x, y) = (Axis::log(name, Quantity::Count), Axis::linear(name, Quantity::Share));
+        let x = Axis::log(name, Quantity::Count);
+        let y = Axis::linear(name, Quantity::Share);
         let html = Chart { x, y, series: vec![series], height: 200 }.responsive_html();
         assert!(!html.contains("<img") && html.contains("&quot;&gt;&lt;img src=x&gt;: 50 % at 1\n"), "{html}");
     }

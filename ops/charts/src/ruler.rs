@@ -42,7 +42,8 @@ impl Ruler {
         if let Quantity::Clock { utc_offset_s } = quantity {
             let (first, last) = extent.unwrap_or_default();
             let range = first.min(last - 1.0)..last;
-            let (rough, offset) = ((range.end - range.start) / steps, f64::from(utc_offset_s));
+            let rough = (range.end - range.start) / steps;
+            let offset = f64::from(utc_offset_s);
             let step = CLOCK_STEPS.into_iter().find(|step| *step >= rough).unwrap_or((rough / DAY).ceil() * DAY);
             let numbers = ((range.start + offset) / step).ceil() as i64..=((range.end + offset) / step).floor() as i64;
             let ticks = numbers.map(|n| n as f64 * step - offset).collect();
@@ -51,7 +52,8 @@ impl Ruler {
         let ticks: Vec<f64> = if is_log {
             let base: f64 = if is_binary { 2.0 } else { 10.0 };
             let (low, high) = extent.unwrap_or((usual, usual));
-            let (low, high) = ((low.log(base) + SLACK).floor(), high.log(base));
+            let low = (low.log(base) + SLACK).floor();
+            let high = high.log(base);
             let step = ((high - low) / steps).ceil().max(1.0);
             enclosing(0.0, high - low, step).map(|power| base.powf(low + power)).collect()
         } else {
@@ -117,7 +119,8 @@ mod tests {
     #[test]
     fn ticks_are_round_in_their_unit_and_enclose_the_values() {
         const GIB: f64 = (1_u64 << 30) as f64;
-        let (linear, log) = (|quantity| Axis::linear("", quantity), |quantity| Axis::log("", quantity));
+        let linear = |quantity| Axis::linear("", quantity);
+        let log = |quantity| Axis::log("", quantity);
         for (axis, values, labels) in [
             (linear(Quantity::Share), &[0.3, 1.0][..], "0 %, 20 %, 40 %, 60 %, 80 %, 100 %"),
             (linear(Quantity::Bytes), &[1.4 * GIB], "0 B, 512 MiB, 1 GiB, 1.5 GiB"),

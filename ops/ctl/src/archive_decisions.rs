@@ -8,7 +8,9 @@ use crate::server::Server;
 use crate::units::counted;
 
 pub async fn accept_loss(server: &Server, id: Option<&str>, consent: Consent) -> Outcome {
-    let (admin, mut continued, mut deleted) = (server.client.admin(), 0, 0);
+    let admin = server.client.admin();
+    let mut continued = 0;
+    let mut deleted = 0;
     if id == Some("") {
         return Err(Failure::usage("the id is empty: name a session, or pass --all"));
     }

@@ -47,7 +47,8 @@ impl<'a> ArchivePass<'a> {
     /// `resume`: the value of `--resume`, if the command has that flag.
     pub fn new(server: &'a Server, id: Option<&'a str>, namespace: Option<&'a str>, resume: Option<&str>) -> Self {
         let bar = if server.out.json { ProgressBar::hidden() } else { ProgressBar::new_spinner() };
-        let (token, is_resumable) = (resume.unwrap_or_default().to_owned(), resume.is_some());
+        let token = resume.unwrap_or_default().to_owned();
+        let is_resumable = resume.is_some();
         let next_report = Instant::now() + FIRST_REPORT;
         Self {
             server,
@@ -127,7 +128,8 @@ impl<'a> ArchivePass<'a> {
         if self.has_ended() {
             return Ok(None);
         }
-        let (server, mut all) = (self.server, Vec::new());
+        let server = self.server;
+        let mut all = Vec::new();
         let mut token = self.next.take().unwrap_or_else(|| self.token.clone());
         let tenant = server.client.config().tenant.clone();
         loop {

@@ -115,7 +115,8 @@ impl FromArgMatches for Overview {
 /// Clap has headings for flags, but not for commands.
 fn template(command: &Command) -> String {
     let styles = Styles::default();
-    let (header, literal) = (styles.get_header(), styles.get_literal());
+    let header = styles.get_header();
+    let literal = styles.get_literal();
     let mut text = "{about}\n\n{usage-heading} kvkeep <COMMAND> [OPTIONS]\n".to_owned();
     for (title, names) in GROUPS {
         let _ = writeln!(text, "\n{header}{title}:{header:#}");

@@ -44,7 +44,8 @@ pub async fn of_branches(
     id: &str,
     holder: Option<&Sessions>,
 ) -> Outcome<String> {
-    let (tenant, only) = (&namespace.tenant, Some(namespace));
+    let tenant = &namespace.tenant;
+    let only = Some(namespace);
     let mut count = SessionCount { server, tenant, only, folders: HashMap::new(), seen: HashSet::new() };
     let adding = async {
         let Some(sessions) = holder else { return count.add_archived().await };
@@ -101,7 +102,8 @@ impl SessionCount<'_> {
 
     /// Adds the active and the idle sessions, which takes neither an administrator nor a pass over other namespaces.
     async fn add_listed(&mut self) -> Result<(), CountGap> {
-        let (server, namespace) = (self.server, NamespaceId(self.only.map_or(0, |n| n.namespace_id)));
+        let server = self.server;
+        let namespace = NamespaceId(self.only.map_or(0, |n| n.namespace_id));
         let weights_version = WeightsVersion(self.only.map_or(0, |n| n.weights_version));
         let client = server.client_of(self.tenant).await.map_err(|_| CountGap::Cluster)?;
         let sessions = client.attach(Handle { namespace, weights_version }).sessions();
@@ -121,7 +123,9 @@ impl SessionCount<'_> {
 
     /// Adds the sessions of which the cluster knows nothing, such as those of a lost cluster.
     async fn add_archived(&mut self) -> Result<(), CountGap> {
-        let (server, only, mut next) = (self.server, self.only.map(folder), Some(String::new()));
+        let server = self.server;
+        let only = self.only.map(folder);
+        let mut next = Some(String::new());
         let admin = server.client.admin();
         while let Some(token) = next {
             let page = admin.archive_page(None, &token, &server.long_call()).await.map_err(|_| CountGap::Archive)?;

@@ -63,7 +63,8 @@ mod tests {
 
     #[test]
     fn a_bare_number_has_the_unit_of_its_flag() {
-        let (millis, seconds) = (duration(MILLISECOND, MILLISECOND..=HOUR), duration(SECOND, SECOND..=DAY));
+        let millis = duration(MILLISECOND, MILLISECOND..=HOUR);
+        let seconds = duration(SECOND, SECOND..=DAY);
         assert_eq!(
             [millis("3600000"), millis("1h"), seconds("3600"), seconds("60 min")].map(Result::unwrap),
             [HOUR; 4]

@@ -44,7 +44,8 @@ fn assert_says(node: &Node, command: &str, code: i32, text: &str) {
 /// Stores the durable session `chat`.
 async fn store_session(node: &Node) -> Namespace {
     let ns = namespace(&node.client().await, &layouts::plain(BYTES as u64)).await;
-    let (keys, call) = (payload::prefix(1, 4), Call::default());
+    let keys = payload::prefix(1, 4);
+    let call = Call::default();
     let open = OpenSession { durability: Some(Durability::Durable), ..OpenSession::default() };
     ns.sessions().open("chat", &open, &call).await.unwrap();
     store(&ns, &keys, BYTES, Durability::Cached).await;
@@ -78,7 +79,8 @@ async fn a_server_reports_a_session_that_has_lost_a_block_or_its_disk() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_that_is_full_of_sessions_says_so_until_its_advice_is_followed() {
     let node = Node::start(Options { nvme_bytes: 64 << 20, nvme: "codec = \"raw\"".into(), ..Options::default() });
-    let (ns, call) = (namespace(&node.client().await, &layouts::plain(4 << 20)).await, Call::default());
+    let ns = namespace(&node.client().await, &layouts::plain(4 << 20)).await;
+    let call = Call::default();
     let open = OpenSession { durability: Some(Durability::Durable), ..OpenSession::default() };
     ns.sessions().open("chat", &open, &call).await.unwrap();
     for from_block in 0.. {
@@ -231,7 +233,8 @@ async fn fsck_outlasts_the_longest_deadline_of_the_server() {
         tokio::time::sleep(Duration::from_millis(1300)).await;
         cluster.nodes[1].resume();
     };
-    let (call, admin) = (Call::default().within(Duration::from_secs(60)), admin.admin());
+    let call = Call::default().within(Duration::from_secs(60));
+    let admin = admin.admin();
     let (checked, ()) = tokio::join!(admin.fsck(true, &call), resume);
     assert_eq!(checked.unwrap().gc_runs, 1, "all requests have waited for one check");
 }

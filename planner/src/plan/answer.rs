@@ -59,8 +59,8 @@ const OFFLOADING_IS_ENOUGH: &str = "vLLM's own offloading is enough";
 pub fn of(plan: &Plan) -> Answer {
     let (choice, verdict, reasons) = if plan.goals.are_set() { by_goals(plan) } else { by_cost(plan.chosen()) };
     let has = |format: &str| plan.sources.iter().any(|source| source.format == format);
-    let (has_only_lengths, is_generated) =
-        ([AZURE, BURSTGPT, LENGTHS].iter().any(|of| has(of.name)), has(DESCRIPTION.name));
+    let has_only_lengths = [AZURE, BURSTGPT, LENGTHS].iter().any(|of| has(of.name));
+    let is_generated = has(DESCRIPTION.name);
     let generated =
         "The requests are generated, so the hit rates are assumed. A trace of your traffic is more reliable.";
     let caveats =
@@ -89,8 +89,10 @@ fn untuned_offloading(plan: &Plan) -> Option<String> {
 }
 
 fn by_cost(chosen: &Evaluation) -> Decision {
-    let (sheet, setup) = (&chosen.sheet, tiers(chosen, Side::KvKeep));
-    let (show, value) = (|name| sheet.show(name), |name| sheet.value(name));
+    let sheet = &chosen.sheet;
+    let setup = tiers(chosen, Side::KvKeep);
+    let show = |name| sheet.show(name);
+    let value = |name| sheet.value(name);
     let offloading_pays = value("offloading.saving") > 0.0;
     let is_close = value("cost_per_million") >= value("offloading.cost_per_million") * (1.0 - WORTHWHILE);
     if offloading_pays && is_close && !chosen.is_overloaded(Side::Offloading) {
@@ -133,7 +135,8 @@ fn by_cost(chosen: &Evaluation) -> Decision {
 }
 
 fn by_goals(plan: &Plan) -> Decision {
-    let (chosen, cost) = (plan.chosen(), |(side, setup): &(Side, &Evaluation)| setup.value(*side, "cost.total"));
+    let chosen = plan.chosen();
+    let cost = |(side, setup): &(Side, &Evaluation)| setup.value(*side, "cost.total");
     let falls_short = plan.goals.shortfall_of(chosen, Side::KvKeep) > 0.0;
     let rivals = [Side::Without, Side::Offloading].into_iter().filter_map(|side| Some((side, cheapest(plan, side)?)));
     let rival = rivals.min_by(|a, b| cost(a).total_cmp(&cost(b)));

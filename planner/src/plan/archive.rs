@@ -148,7 +148,8 @@ fn cluster_figures(mut s: Sheet) -> Sheet {
 /// Returns the figures for one value of `archive.keep_blocks_ms`, after those that they depend on.
 fn choice(figures: &Sheet, keep_blocks: f64) -> Sheet {
     use Unit::*;
-    let (mut s, month_s) = (figures.clone(), MONTH_DAYS * DAY_S);
+    let mut s = figures.clone();
+    let month_s = MONTH_DAYS * DAY_S;
     let drops = f64::from(u8::from(keep_blocks < s.value("retention")));
     input(&mut s, "keep_blocks", Seconds, keep_blocks, "Time for which the KV cache is kept.");
     s.compute("stored_bytes", Bytes, "size of the archive", |s| {

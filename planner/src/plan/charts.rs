@@ -30,20 +30,22 @@ pub fn ttft(chosen: &Evaluation) -> String {
     };
     let series =
         Side::ALL.into_iter().zip([&chosen.without.ttft, &chosen.offloading.ttft, &chosen.with.ttft]).map(line);
-    let (x, y) = (Axis::log("time to first token", Quantity::Seconds), Axis::linear("requests", Quantity::Share));
+    let x = Axis::log("time to first token", Quantity::Seconds);
+    let y = Axis::linear("requests", Quantity::Share);
     Chart { x, y, series: series.collect(), height: HEIGHT }.responsive_html()
 }
 
 /// Shows the hit rate for each size of a cache.
 pub fn curve(variations: &Variations) -> String {
     let points = variations.curve.iter().map(|point| {
-        let (rate, error) = (point.estimate.hit_rate, point.estimate.error);
+        let rate = point.estimate.hit_rate;
+        let error = point.estimate.error;
         let text = format!("{}: {} ± {:.1}", Unit::Bytes.show(point.bytes), Unit::Share.show(rate), error * 100.0);
         Point::new(point.bytes, rate).error(error).text(text)
     });
     let series = vec![Series::line("hit rate, with its error", color(Side::KvKeep), points)];
-    let (x, y) =
-        (Axis::log("size of the cache", Quantity::Bytes), Axis::linear("tokens from the cache", Quantity::Share));
+    let x = Axis::log("size of the cache", Quantity::Bytes);
+    let y = Axis::linear("tokens from the cache", Quantity::Share);
     Chart { x, y, series, height: HEIGHT }.responsive_html()
 }
 
@@ -58,7 +60,8 @@ pub fn search(plan: &Plan) -> String {
         ("tokens from a cache", "hit_rate", Quantity::Share),
         ("first token, p95", "ttft_p95", Quantity::Seconds),
     ];
-    let (mut options, mut charts) = (String::new(), String::new());
+    let mut options = String::new();
+    let mut charts = String::new();
     for (title, name, quantity) in views {
         let point = |setup: &Evaluation, side, label: &str| {
             let text = format!("{label}: {}", setup.show(side, name));
@@ -69,7 +72,8 @@ pub fn search(plan: &Plan) -> String {
                 plan.search.swept.iter().map(|swept| format!("{} {}", swept.name(), setup.sheet.show(swept.name())));
             point(setup, Side::KvKeep, &Vec::from_iter(sizes).join(", "))
         };
-        let (chosen, offloading) = (plan.chosen(), Side::Offloading);
+        let chosen = plan.chosen();
+        let offloading = Side::Offloading;
         let label = format!("{} with {}", offloading.title(), chosen.show(offloading, "dram"));
         let series = vec![
             Series::dots("tried", color(Side::Without), plan.search.tried.iter().map(tried)),

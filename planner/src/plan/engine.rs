@@ -49,7 +49,8 @@ pub fn serve(
     setup: &Setup,
     mut load: impl FnMut(usize, f64, f64) -> f64,
 ) -> EngineTimes {
-    let (mut engines, mut times) = (vec![Engine::default(); setup[Setting::Engines] as usize], EngineTimes::default());
+    let mut engines = vec![Engine::default(); setup[Setting::Engines] as usize];
+    let mut times = EngineTimes::default();
     for (number, hits) in hits.iter().enumerate().skip(first_counted(trace, setup)) {
         let request = &trace.requests[number];
         let prompt = request.info.input_tokens;
@@ -66,7 +67,8 @@ pub fn serve(
     // Engines share the queues of their nodes, so they take turns in the order of time, which is that of a float's bits.
     let mut turns = BinaryHeap::from_iter((0..engines.len()).map(|number| Reverse((0, number))));
     while let Some(Reverse((now, number))) = turns.pop() {
-        let (engine, now) = (&mut engines[number], f64::from_bits(now));
+        let engine = &mut engines[number];
+        let now = f64::from_bits(now);
         engine.receive(now, trace, setup[Setting::EngineClients] as usize);
         let is_full = engine.admit(now, trace, setup, &mut load);
         let next = engine.step(now, setup, &mut times);
@@ -185,9 +187,11 @@ impl Engine {
         let arrival = self.coming.front().filter(|_| setup[EngineClients] == 0.0).map(|job| job.arrival);
         let changes = self.running.iter().map(|job| job.due).filter(|due| *due > now).chain(arrival);
         let next_change = changes.fold(f64::INFINITY, f64::min);
-        let (mut budget, mut seconds, mut steps) = (setup[EngineBatch] as u32, setup[EngineStep], MAX_EQUAL_STEPS);
-        let (per_token, per_context) =
-            (1.0 / setup[EnginePrefill], setup[TokenBytes] / setup[EngineGpus] / setup[GpuBandwidth]);
+        let mut budget = setup[EngineBatch] as u32;
+        let mut seconds = setup[EngineStep];
+        let mut steps = MAX_EQUAL_STEPS;
+        let per_token = 1.0 / setup[EnginePrefill];
+        let per_context = setup[TokenBytes] / setup[EngineGpus] / setup[GpuBandwidth];
         let mut batch = Vec::new();
         for job in &mut self.running {
             let tokens @ 1.. = job.wanted(now).min(budget) else { continue };

@@ -20,7 +20,8 @@ pub fn read(path: &Path) -> anyhow::Result<Vec<Assignment>> {
     let text =
         text::read(path, text::MAX_SMALL_FILE).with_context(|| format!("cannot read the hardware file {file}"))?;
     // Text that was copied from a web page has spaces that TOML does not know.
-    let (text, mut assignments) = (text.replace('\u{a0}', " "), Vec::new());
+    let text = text.replace('\u{a0}', " ");
+    let mut assignments = Vec::new();
     let table = DeTable::parse(&text).map_err(|error| explain(&text, &error));
     table.and_then(|table| collect("", table.get_ref(), &mut assignments)).map_err(|(at, why)| {
         let line = 1 + text.bytes().take(at).filter(|byte| *byte == b'\n').count();
@@ -34,7 +35,8 @@ pub fn read(path: &Path) -> anyhow::Result<Vec<Assignment>> {
 
 fn collect(prefix: &str, table: &DeTable<'_>, assignments: &mut Vec<Assignment>) -> Result<(), Mistake> {
     for (key, value) in table {
-        let (name, here) = (format!("{prefix}{}", key.get_ref()), |why| (key.span().start, why));
+        let name = format!("{prefix}{}", key.get_ref());
+        let here = |why| (key.span().start, why);
         let text = match value.get_ref() {
             DeValue::Table(table) => {
                 collect(&format!("{name}."), table, assignments)?;
@@ -48,7 +50,8 @@ fn collect(prefix: &str, table: &DeTable<'_>, assignments: &mut Vec<Assignment>)
             _ => None,
         };
         let setting: Setting = name.parse().map_err(here)?;
-        let (name, example) = (setting.name(), setting.info().example);
+        let name = setting.name();
+        let example = setting.info().example;
         let text =
             text.ok_or_else(|| here(format!("{name} takes one value, such as \"{example}\"; --sweep tries several")))?;
         if assignments.iter().any(|Assignment(earlier, _)| *earlier == setting) {

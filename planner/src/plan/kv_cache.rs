@@ -69,10 +69,10 @@ impl EngineLayout {
         let mut block = unit * page.map_or(1.0, |page| (state / page / unit).ceil().max(1.0));
         if states.iter().any(|cache| cache.is_packed) && page.is_some() {
             // The states form equal groups, each of which fits into the pages of all attention on 16 ranks.
-            let (count, layers) =
-                (states.len() as f64, attention.iter().filter(|cache| cache.block > 0.0).count() as f64);
-            let (group, row) =
-                ((count / (count / layers).ceil()).ceil(), attention.into_iter().map(bytes).sum::<f64>());
+            let count = states.len() as f64;
+            let layers = attention.iter().filter(|cache| cache.block > 0.0).count() as f64;
+            let group = (count / (count / layers).ceil()).ceil();
+            let row = attention.into_iter().map(bytes).sum::<f64>();
             block = 64.0 * (group * state / (64.0 * ranks.max(16.0) * row)).ceil() * (16.0 / ranks).ceil();
         }
         let stored = |cache: &LayerCache| if cache.heads == 0.0 { bytes(cache) } else { on_all_ranks(cache) };
@@ -118,11 +118,16 @@ impl EngineLayout {
 
     /// Returns the share of the different tokens of a trace for which the caches with a reach are stored.
     pub fn stored_share(&self, trace: &Prepared, reach: Reach) -> f64 {
-        let (size, block) = (trace.tokens_per_part, self.block as u32);
-        let (reached, is_window) = (self.tokens(reach) as u32 / block, u32::from(reach != Reach::State));
+        let size = trace.tokens_per_part;
+        let block = self.block as u32;
+        let reached = self.tokens(reach) as u32 / block;
+        let is_window = u32::from(reach != Reach::State);
         // Where each prompt and its answer end, by its last full block.
-        let (mut ends, mut stored) = (HashMap::new(), HashSet::new());
-        let (mut newest, mut different, mut blocks) = (None, 0, 0);
+        let mut ends = HashMap::new();
+        let mut stored = HashSet::new();
+        let mut newest = None;
+        let mut different = 0;
+        let mut blocks = 0;
         for request in &trace.requests {
             // Ids are numbered as they appear.
             let known = trace.tokens(request, request.blocks.partition_point(|id| Some(id) <= newest)) as u32;

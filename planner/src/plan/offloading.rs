@@ -13,7 +13,8 @@ use crate::trace::prepared::Prepared;
 /// The pool needs no lookup in another process, and the GPUs read it directly, so that only `gpu.link` limits its speed.
 pub fn setup(planned: &Setup) -> Setup {
     use Setting::*;
-    let (mut setup, pool) = (planned.without_store(), planned[OffloadingDram] * planned[Nodes] / planned[Engines]);
+    let mut setup = planned.without_store();
+    let pool = planned[OffloadingDram] * planned[Nodes] / planned[Engines];
     for (setting, value) in [(Dram, pool), (DramLatency, 0.0), (DramRead, f64::INFINITY)] {
         setup.set(setting, value, "offloading");
     }

@@ -21,7 +21,9 @@ const CANDIDATES: usize = 32;
 /// Gives times to requests that are in the order of their files. Afterwards they are in the order of time.
 pub fn times(requests: &mut [TreeRequest], options: &TraceOptions) -> String {
     let rate = options.conversations_per_hour.unwrap_or(CONVERSATIONS_PER_HOUR);
-    let (mut rng, mut latest, mut started) = (StdRng::seed_from_u64(1), HashMap::new(), 0.0);
+    let mut rng = StdRng::seed_from_u64(1);
+    let mut latest = HashMap::new();
+    let mut started = 0.0;
     for request in requests.iter_mut() {
         let before = latest.get(&request.owner).filter(|_| request.owner != Owner::Unsaid);
         request.time = match before {
@@ -56,7 +58,9 @@ pub fn prefixes(
     // The requests without a session, each with whether a later one continues it.
     let mut unnamed: Vec<(usize, bool)> = Vec::new();
     // Of these requests: all tokens, the repeated ones, and the number and the milliseconds of their pauses.
-    let (mut tokens, mut repeated, mut pauses) = (0, 0, (0, 0));
+    let mut tokens = 0;
+    let mut repeated = 0;
+    let mut pauses = (0, 0);
     for index in 0..requests.len() {
         let mut own = requests[index];
         if !own.lacks_blocks {

@@ -112,7 +112,8 @@ pub fn ids(value: &Value) -> Result<Vec<u64>, &'static str> {
         }
         Value::String(text) => {
             let text = text.trim();
-            let (opens, closes) = (text.starts_with(['[', '{', '(']), text.ends_with([']', '}', ')']));
+            let opens = text.starts_with(['[', '{', '(']);
+            let closes = text.ends_with([']', '}', ')']);
             if opens != closes || text.contains("...") {
                 return Err("is a shortened list: export all of its ids, and put a list with commas in quotes");
             }

@@ -290,7 +290,8 @@ impl<'a> RowParser<'a> {
             return Ok((tokens, blocks));
         }
         let may_lack = is_log || self.dialect == DYNAMO || self.turns.is_some();
-        let (min, max) = (u32::from(!may_lack && tokens >= tokens_per_part), tokens.div_ceil(tokens_per_part));
+        let min = u32::from(!may_lack && tokens >= tokens_per_part);
+        let max = tokens.div_ceil(tokens_per_part);
         ensure!(
             (min as usize..=max as usize).contains(&blocks.len()),
             "{tokens} tokens in blocks of {tokens_per_part} must have {min} to {max} hash_ids, and have {}. If the blocks have \
@@ -313,7 +314,8 @@ impl<'a> RowParser<'a> {
         if texts.iter().all(|text| text.bytes() == 0) {
             return Ok(false);
         }
-        let (line, mut has_lines) = (self.line(row, names)?, false);
+        let line = self.line(row, names)?;
+        let mut has_lines = false;
         if let ([text], Some(tokens @ 1..)) = (&texts[..], tokens)
             && !text.is_exact
             && !text.has_media
@@ -336,7 +338,8 @@ impl<'a> RowParser<'a> {
 
     /// Returns sentences about what was assumed for the rows so far.
     pub fn assumptions(&self) -> Vec<String> {
-        let (assumed, (bytes, tokens)) = (self.options.bytes_per_token, self.counted);
+        let assumed = self.options.bytes_per_token;
+        let (bytes, tokens) = self.counted;
         let counted = bytes as f64 / tokens as f64;
         let sentences = [
             (

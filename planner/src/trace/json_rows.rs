@@ -41,11 +41,13 @@ pub fn read<'a>(
     let mut scanner = JsonScanner { input, again: VecDeque::new(), line };
     let mut end = JsonEnd { is_array: false, cut_line: None };
     // The brackets that are open, each with its line, and their number around the requests that are being read.
-    let (mut open, mut rows_at) = (Vec::<(u8, u64)>::new(), None);
+    let mut open = Vec::<(u8, u64)>::new();
+    let mut rows_at = None;
     // The depth of the innermost open object that is too long for a request, until a request shows that it is a wrapper.
     let mut long_at = None;
     while let Some(byte) = scanner.next().with_context(|| format!("line {}", scanner.line))? {
-        let (line, is_wrapped) = (scanner.line, open.iter().any(|(bracket, _)| *bracket == b'{'));
+        let line = scanner.line;
+        let is_wrapped = open.iter().any(|(bracket, _)| *bracket == b'{');
         ensure!(
             open.len() <= MAX_DEPTH,
             "line {line}: at most {MAX_DEPTH} arrays and objects can be around the requests"
@@ -53,7 +55,8 @@ pub fn read<'a>(
         match byte {
             b'{' if open.last().is_none_or(|(bracket, _)| *bracket == b'[') => {
                 let (text, has_list) = scanner.object().with_context(|| format!("line {line}"))?;
-                let (is_long, is_known) = (text.len() as u64 > MAX_LINE.0, rows_at == Some(open.len()));
+                let is_long = text.len() as u64 > MAX_LINE.0;
+                let is_known = rows_at == Some(open.len());
                 let may_wrap = has_list && !is_known;
                 if is_long {
                     // Its values would take many times the memory of its text.
@@ -119,7 +122,8 @@ fn too_long(line: u64) -> String {
 }
 
 fn invalid(error: &serde_json::Error, first_line: u64) -> anyhow::Error {
-    let (text, line) = (error.to_string(), first_line + error.line().saturating_sub(1) as u64);
+    let text = error.to_string();
+    let line = first_line + error.line().saturating_sub(1) as u64;
     let why = text.split(" at line ").next().unwrap_or_default();
     anyhow!(
         "line {first_line}: the object is not valid JSON ({why}, in line {line} at its byte {}): correct it",
@@ -151,8 +155,13 @@ impl<R: BufRead> JsonScanner<R> {
     /// Returns the text of the object whose `{` was just read, and whether it has an array of objects. The text is incomplete if the
     /// file ends, if it passes the limit, or if a line ends within a string.
     fn object(&mut self) -> io::Result<(Vec<u8>, bool)> {
-        let (mut text, mut has_list, mut lines) = (vec![b'{'], false, 0);
-        let (mut depth, mut is_string, mut is_escaped, mut before) = (1_u32, false, false, b'{');
+        let mut text = vec![b'{'];
+        let mut has_list = false;
+        let mut lines = 0;
+        let mut depth = 1_u32;
+        let mut is_string = false;
+        let mut is_escaped = false;
+        let mut before = b'{';
         loop {
             let source = self.source();
             let chunk = source.fill_buf()?;

@@ -71,7 +71,9 @@ impl Timeline {
 
     /// Begins a file with this first line.
     pub fn begin_file(&mut self, name: String, first: &Line) {
-        let (dialect, tokens_per_part, start) = (first.dialect, first.tokens_per_part, self.requests.len());
+        let dialect = first.dialect;
+        let tokens_per_part = first.tokens_per_part;
+        let start = self.requests.len();
         self.files.push(TimelineFile { name, dialect, tokens_per_part, start, facts: FileFacts::default() });
         self.earliest.clear();
     }
@@ -89,7 +91,9 @@ impl Timeline {
             return Ok(());
         }
         let (last, left_out) = tree.add(self.root, line)?;
-        let (mut info, mut owner, tokens_per_part) = (line.info, line.owner, line.tokens_per_part);
+        let mut info = line.info;
+        let mut owner = line.owner;
+        let tokens_per_part = line.tokens_per_part;
         match (line.dialect == KVKEEP, owner) {
             // The node has received the id of the session, so its policy has used it.
             (true, Owner::Session(id)) => info.session = id.max(1),
@@ -195,7 +199,8 @@ impl Timeline {
     /// Converts all times to milliseconds. Returns the sources, and the times whose unit is only the usual one of their format.
     fn convert_times(&mut self) -> anyhow::Result<(Vec<Source>, Option<UnsureTimes>)> {
         let is_relative = self.files.iter().filter_map(|file| file.facts.clock).any(|clock| clock.is_relative());
-        let (mut sources, mut unsure) = (Vec::new(), None);
+        let mut sources = Vec::new();
+        let mut unsure = None;
         for (number, TimelineFile { name, dialect, tokens_per_part, start, facts }) in self.files.iter().enumerate() {
             let mut recognized =
                 facts.syntax.map_or(dialect.title.to_owned(), |syntax| format!("{} as {syntax}", dialect.title));
@@ -209,7 +214,8 @@ impl Timeline {
                     .for_each(|request| request.time = found.unit.whole_ms(request.time));
                 recognized += &format!(", time {}", if *dialect == VLLM { "as dates" } else { &found.words });
                 if found.is_usual {
-                    let (unit, ends_ms) = (found.unit, clock.ends_ms(found.unit));
+                    let unit = found.unit;
+                    let ends_ms = clock.ends_ms(found.unit);
                     let all = unsure.get_or_insert_with(|| UnsureTimes { name: name.clone(), unit, ends_ms, count: 0 });
                     all.ends_ms = [all.ends_ms[0].min(ends_ms[0]), all.ends_ms[1].max(ends_ms[1])];
                     all.count += clock.times;
@@ -249,7 +255,8 @@ impl Timeline {
         let named = self.requests.iter().filter(|request| request.owner != Owner::Unsaid);
         let mut pauses: Vec<_> = named.filter_map(|own| Some(own.time - latest.insert(own.owner, own.time)?)).collect();
         pauses.sort_by(f64::total_cmp);
-        let (pause, span) = (pauses.get(pauses.len() / 2).filter(|_| pauses.len() >= 10), ends_ms[1] - ends_ms[0]);
+        let pause = pauses.get(pauses.len() / 2).filter(|_| pauses.len() >= 10);
+        let span = ends_ms[1] - ends_ms[0];
         let shown = |ms: f64| format_duration(Duration::from_millis(ms as u64));
         let finding = match pause {
             _ if !USUAL_SPAN_MS.contains(&span) || *count as f64 > MAX_USUAL_RATE * span / 1000.0 => {

@@ -81,7 +81,8 @@ fn hub() -> String {
 #[test]
 fn a_model_is_a_file_a_folder_or_a_name_in_the_cache() {
     let folder = skewed(3);
-    let (folder, cached) = (folder.path(), "hub/models--acme--small");
+    let folder = folder.path();
+    let cached = "hub/models--acme--small";
     write(&folder.join("Qwen3-32B/config.json"), &format!("\u{feff}{}", CONFIG.replace('\n', "\r\n")));
     write(&folder.join(cached).join("snapshots/new/config.json"), CONFIG);
     write(&folder.join(cached).join("snapshots/old/config.json"), "{}");
@@ -128,7 +129,8 @@ fn an_unknown_field_about_sizes_is_named() {
 
 #[test]
 fn a_name_is_downloaded_from_the_hub_or_refused_with_the_cause() {
-    let (folder, hub) = (skewed(3), hub());
+    let folder = skewed(3);
+    let hub = hub();
     let endpoint = hub.replace("//", &format!("//user:{TOKEN}@"));
     let online = [("HF_HUB_OFFLINE", "0"), ("HF_ENDPOINT", hub.as_str())];
     let with = |name, value| [online[0], online[1], (name, value)];

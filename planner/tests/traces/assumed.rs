@@ -29,7 +29,8 @@ fn lengths_get_the_share_of_reuse_that_is_stated() {
     let azure = "TIMESTAMP,ContextTokens,GeneratedTokens\n".to_owned() + &(0..4000).map(row).collect::<String>();
     for (flags, percent) in [("", 40), ("--reuse 0.15", 15), ("--reuse 0%", 0)] {
         let merged = read(&azure, flags).unwrap();
-        let (source, trace) = (&merged.sources[0], &merged.trace);
+        let source = &merged.sources[0];
+        let trace = &merged.trace;
         assert_eq!(source.recognized, "Azure's prompt lengths as CSV, time as dates, blocks of 128 tokens");
         assert_eq!(
             (trace.span_ms(), trace.requests[1].info.input_tokens, trace.requests[1].info.output_tokens),
@@ -45,7 +46,8 @@ fn lengths_get_the_share_of_reuse_that_is_stated() {
         );
     }
     for (flags, seconds) in [("--turn-pause 20s", 20.0), ("", 180.0)] {
-        let (mut latest, all) = (std::collections::HashMap::new(), requests(&azure, flags));
+        let mut latest = std::collections::HashMap::new();
+        let all = requests(&azure, flags);
         let pauses = Vec::from_iter(all.iter().filter_map(|r| Some(r.at_ms - latest.insert(r.session, r.at_ms)?)));
         let mean = pauses.iter().sum::<u64>() as f64 / pauses.len() as f64 / 1000.0;
         assert!((mean / seconds - 1.0).abs() < 0.25, "{flags}: {mean}");
@@ -100,7 +102,8 @@ fn openai_requests_share_the_prefixes_of_their_text() {
 
 #[test]
 fn completions_can_have_several_prompts_or_token_ids_and_an_image_has_a_fixed_size() {
-    let (text, ids) = ("x".repeat(64), Vec::from_iter(0..20));
+    let text = "x".repeat(64);
+    let ids = Vec::from_iter(0..20);
     let image = json!([{"role": "user", "content": [{"type": "image_url", "image_url": {"url": "A".repeat(50_000)}}]}]);
     let rows = [json!({"prompt": [text, text.clone() + "y"]}), json!({"prompt": ids}), json!({"messages": image})];
     let trace = read(lines(&rows), "").unwrap().trace;
@@ -124,7 +127,8 @@ fn each_answer_of_a_conversation_had_a_request() {
         shared.to_string().replace("conversations", "messages").replace("from", "role").replace("value", "content");
     for text in [format!("{shared:#}"), tuned] {
         let merged = read(text, "--conversations-per-hour 1 --turn-pause 10s").unwrap();
-        let (source, all) = (&merged.sources[0], &merged.trace.requests);
+        let source = &merged.sources[0];
+        let all = &merged.trace.requests;
         assert_eq!(source.recognized, "ShareGPT conversations as JSON, without times, blocks of 16 tokens");
         let facts = Vec::from_iter(all.iter().map(|r| (r.session.0, r.info.input_tokens, r.info.output_tokens)));
         assert_eq!((facts, repeated(&merged.trace)), (vec![(0, 32, 32), (0, 96, 32), (1, 32, 32)], vec![0, 32, 0]));

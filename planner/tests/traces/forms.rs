@@ -29,7 +29,8 @@ fn the_clean_trace_has_its_times_tokens_sessions_and_blocks() {
         merged.sources[0].recognized,
         "Mooncake with sessions as JSON Lines, time in milliseconds, blocks of 512 tokens"
     );
-    let (trace, tenth) = (&merged.trace, &merged.trace.requests[9]);
+    let trace = &merged.trace;
+    let tenth = &merged.trace.requests[9];
     assert_eq!((trace.requests.len(), trace.unique, trace.span_ms()), (32, 81, 229_007));
     assert_eq!((tenth.at_ms, tenth.session.0, tenth.info.input_tokens), (67_001, 1, 2560));
     assert_eq!(tenth.blocks, [0, 2, 12, 13, 14].map(PrefixId));
@@ -155,7 +156,8 @@ fn the_order_of_rows_does_not_matter() {
 
 #[test]
 fn json_can_be_an_array_indented_or_wrapped() {
-    let (array, pretty) = (json!(rows()), |value: &Value| format!("{value:#}\n"));
+    let array = json!(rows());
+    let pretty = |value: &Value| format!("{value:#}\n");
     let wrapped =
         json!({"note": "a \" { [", "columns": [{"name": "x"}], "result": {"data": rows()}, "errors": [{"code": 1}]});
     assert!(same(array.to_string(), "").contains("as JSON,"));

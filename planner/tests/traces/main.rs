@@ -54,7 +54,8 @@ fn folder(files: &[(&str, String)]) -> tempfile::TempDir {
 /// Eight sessions with four turns, in the order of time. All begin with the same block.
 fn rows() -> Vec<Value> {
     let row = |n: u64| {
-        let (session, turn) = (n % 8, n / 8);
+        let session = n % 8;
+        let turn = n / 8;
         let ids = Vec::from_iter([1].into_iter().chain((0..=3 * turn).map(|n| 100 * (session + 1) + n)));
         json!({"timestamp": 7001 * session + 60_000 * turn, "session": session, "input_length": 512 * ids.len(), "hash_ids": ids})
     };

@@ -78,7 +78,8 @@ fn a_log_can_end_in_the_middle_of_a_line_and_another_trace_cannot() {
     let log = lines(&with("unix_ms", "timestamp", |ms| json!(ms)));
     assert_eq!(requests(&log[..log.len() - 9], "").len(), 31);
     refused(format!("{}\n{log}", &log[..20]), "line 1: the object is not valid JSON");
-    let (packed, clean) = (gzip(&log), lines(&rows()));
+    let packed = gzip(&log);
+    let clean = lines(&rows());
     assert_eq!(requests(&packed[..packed.len() - 8], "").len(), 32);
     refused(&clean[..clean.len() - 9], "begins in line 32 has no end");
     refused(format!("[{clean}"), "begins in line 1 has no end");

@@ -30,7 +30,8 @@ fn dynamos_trace_has_the_times_and_the_hits_that_dynamo_reports() {
 
 #[test]
 fn aiperfs_turns_are_as_long_as_the_prompts_that_aiperf_sent() {
-    let (given, sent) = (requests(INPUT, ""), requests(EXPORT, ""));
+    let given = requests(INPUT, "");
+    let sent = requests(EXPORT, "");
     assert_eq!(lengths(&given), [600, 700, 1120, 920, 1240]);
     assert_eq!(Vec::from_iter(given.iter().map(|request| request.at_ms)), [0, 300, 700, 1100, 1600]);
     assert!(given[4].blocks[..2] == given[2].blocks[..2] && given[2].blocks[1] != given[0].blocks[1]);

@@ -64,7 +64,9 @@ struct Finished {
 
 impl Finished {
     fn describe(&mut self, ledger: &mut Ledger, store: &SegmentStore) -> Result<(), Interruption> {
-        let (rest, blocks, size) = (&self.rest, self.rest.blocks(), self.rest.spacing.segment_blocks);
+        let rest = &self.rest;
+        let blocks = self.rest.blocks();
+        let size = self.rest.spacing.segment_blocks;
         let end = (self.described..blocks).find(|block| !ledger.is_stored(&rest.key(*block))).unwrap_or(blocks);
         if end == self.described {
             return Ok(());

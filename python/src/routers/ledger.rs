@@ -49,7 +49,10 @@ impl Ledger {
 
     /// Follows the server's events. Returns the keys of the blocks that were withdrawn.
     pub(super) fn apply(&mut self, events: Vec<proto::Event>) -> Vec<Bytes> {
-        let (group, mut keys, mut withdrawn, mut has_overflowed) = (self.group, Vec::new(), Vec::new(), false);
+        let group = self.group;
+        let mut keys = Vec::new();
+        let mut withdrawn = Vec::new();
+        let mut has_overflowed = false;
         for event in events.into_iter().filter(|event| event.groups.contains(&group)) {
             match event.what() {
                 What::Stored if self.is_full() => has_overflowed = true,

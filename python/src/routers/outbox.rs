@@ -69,7 +69,8 @@ impl Outbox {
     pub(super) fn stored(&mut self, segment: &Segment, blocks: Range<usize>) -> Vec<PublishedHashes> {
         let hashes: Vec<_> = blocks.clone().map(|block| self.hashes_of(segment, block)).collect();
         self.begin_event("BlockStored", &hashes, 6);
-        let (to, fields) = (&mut self.batch, &self.fields);
+        let to = &mut self.batch;
+        let fields = &self.fields;
         to.text("parent_block_hash").optional(segment.hash_before(blocks.start), |to, hash| fields.hash(to, hash));
         to.text("token_ids").list(segment.token_ids_of(blocks), Packer::signed);
         to.text("block_size").unsigned(self.spacing.event_tokens as u64);

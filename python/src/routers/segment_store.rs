@@ -32,7 +32,8 @@ impl SegmentStore {
     /// Returns the keys of all segments, those of parents before those of their children.
     pub(super) fn keys(&self) -> Result<Vec<Bytes>, Interruption> {
         self.call(|engine, call| {
-            let (events, mut found) = (engine.watch_events(false, true, 0, call)?, Vec::new());
+            let events = engine.watch_events(false, true, 0, call)?;
+            let mut found = Vec::new();
             while let NextEvents::Batch(batch) = events.next_batch(DEADLINE)? {
                 found.extend(batch.events.iter().map(|event| (event.index, Bytes::copy_from_slice(&event.key))));
                 if batch.snapshot_end {
@@ -109,7 +110,8 @@ impl SegmentStore {
 }
 
 fn memory_of(bytes: Vec<u8>) -> MemorySlice {
-    let (base, len) = (NonNull::from(&bytes[..]).cast(), bytes.len());
+    let base = NonNull::from(&bytes[..]).cast();
+    let len = bytes.len();
     // SAFETY: the region owns the bytes, which nothing changes: the slice is only used for a put.
     unsafe { Region::from_raw_parts(base, len, Box::new(bytes)).slice(0, len) }
 }

@@ -60,7 +60,8 @@ impl Peers {
 
     async fn send_heartbeats(self: Arc<Self>) {
         loop {
-            let (from, status) = (self.own, self.status());
+            let from = self.own;
+            let status = self.status();
             for to in self.others() {
                 let is_cut_off =
                     self.cluster.links.lock().cut.contains(&(from, to)) || !self.cluster.nodes.lock().contains_key(&to);
@@ -108,9 +109,11 @@ impl Peers {
 
     /// All members, in random order.
     pub fn members(&self) -> Members {
-        let (leaving, now) = (self.cluster.leaving.lock().clone(), self.now());
+        let leaving = self.cluster.leaving.lock().clone();
+        let now = self.now();
         let other = |node| {
-            let (health, leaves) = (self.of(node), leaving.contains(&node));
+            let health = self.of(node);
+            let leaves = leaving.contains(&node);
             let mut member = ReplicaNode::other(node, leaves, &health, now);
             if self.cluster.bug == Some(Bug::LateLookups) {
                 member.answers = health.usable(now).is_some();

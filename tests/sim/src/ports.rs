@@ -89,7 +89,8 @@ pub struct Texts(Mutex<BTreeMap<Digest, AppendedTokens>>);
 impl Texts {
     /// Makes a new block.
     pub fn add(&self, tokens: AppendedTokens) -> TokenBlock {
-        let (mut all, count) = (self.0.lock(), tokens.ids.len() as u32);
+        let mut all = self.0.lock();
+        let count = tokens.ids.len() as u32;
         let block =
             TokenBlock { digest: digest(FIRST_TEXT + all.len() as u64), first: tokens.first, in_block: count, count };
         all.insert(block.digest, tokens);
@@ -128,7 +129,8 @@ impl SimArchive {
             requests_per_s: 100_000,
             ..ArchiveSection::default()
         };
-        let (storage, start) = (ObjectStorage::new(world), Instant::now() + Duration::from_secs(1 << 20));
+        let storage = ObjectStorage::new(world);
+        let start = Instant::now() + Duration::from_secs(1 << 20);
         Arc::new(Self {
             world: Arc::clone(world),
             storage,
@@ -302,7 +304,8 @@ impl SessionBlocks for SimPorts {
         digest: Digest,
         is_durable: bool,
     ) -> Result<Option<Vec<(PartMeta, Bytes)>>> {
-        let (world, bytes) = (&self.shared.world, Bytes::copy_from_slice(digest.as_bytes()));
+        let world = &self.shared.world;
+        let bytes = Bytes::copy_from_slice(digest.as_bytes());
         world.sleep(world.random_ms(0, if world.chance(3) { 3000 } else { 10 })).await;
         let meta = PartMeta {
             key: key_of(&digest),
@@ -342,15 +345,17 @@ impl SessionBlocks for SimPorts {
     ) -> Result<()> {
         self.barrier().await?;
         let session = self.table().get(name).cloned().ok_or_else(unknown)?;
-        let (digests, text) =
-            (Vec::from_iter(keys.iter().map(|key| digest_of(key))), tokens.map(|tokens| self.shared.texts.add(tokens)));
+        let digests = Vec::from_iter(keys.iter().map(|key| digest_of(key)));
+        let text = tokens.map(|tokens| self.shared.texts.add(tokens));
         Arc::clone(&self.machine).append(name, &session, from_block, &digests, text).await.map(drop)
     }
 
     async fn load(&self, _: &NamespaceRecord, object: &Arc<ArchivedObject>) -> Result<Vec<Bytes>> {
-        let (mut reader, mut keys) = (self.archive.read(object).await?, Vec::new());
+        let mut reader = self.archive.read(object).await?;
+        let mut keys = Vec::new();
         for block in &Arc::clone(&reader.index).blocks {
-            let (section, mut bytes) = (&block.parts[0].section, vec![0; block.key.len()]);
+            let section = &block.parts[0].section;
+            let mut bytes = vec![0; block.key.len()];
             reader.receive(section).await?;
             reader.decode(section, &mut bytes)?;
             self.machine.put(digest_of(&bytes));

@@ -120,7 +120,8 @@ impl ObjectStorage {
         self,
         effect: impl FnOnce(&mut Bucket, &World) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let (Self { world, bucket }, (answer, reply)) = (self.clone(), tokio::sync::oneshot::channel());
+        let Self { world, bucket } = self.clone();
+        let (answer, reply) = tokio::sync::oneshot::channel();
         self.world.spawn(None, async move {
             let StoreFaults { failure_percent, max_delay_ms, .. } = bucket.lock().faults;
             let fails = world.chance(failure_percent);
@@ -140,7 +141,9 @@ fn failure(why: &'static str) -> Error {
 #[async_trait]
 impl ObjectStore for ObjectStorage {
     async fn put_opts(&self, location: &Path, payload: PutPayload, options: PutOptions) -> Result<PutResult> {
-        let (path, location, bytes) = (location.to_string(), location.clone(), Bytes::from(payload));
+        let path = location.to_string();
+        let location = location.clone();
+        let bytes = Bytes::from(payload);
         let put = move |bucket: &mut Bucket, world: &World| {
             let before = bucket.objects.get(&path).map(|object| object.honest_until);
             if before.is_some() && options.mode == PutMode::Create {
@@ -195,8 +198,8 @@ impl ObjectStore for ObjectStorage {
     }
 
     fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
-        let (prefix, hides_failures) =
-            (prefix.map(|prefix| format!("{prefix}/")).unwrap_or_default(), self.bucket.lock().hides_failures);
+        let prefix = prefix.map(|prefix| format!("{prefix}/")).unwrap_or_default();
+        let hides_failures = self.bucket.lock().hides_failures;
         let hides_failures = hides_failures && prefix != "owner/";
         let listing = self.clone().request(move |bucket, world| Ok(bucket.list(world, &prefix)));
         let listing =
@@ -205,8 +208,8 @@ impl ObjectStore for ObjectStorage {
     }
 
     async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Result<ListResult> {
-        let (depth, all) =
-            (1 + prefix.map_or(0, |prefix| prefix.parts().count()), self.list(prefix).try_collect::<Vec<_>>().await?);
+        let depth = 1 + prefix.map_or(0, |prefix| prefix.parts().count());
+        let all = self.list(prefix).try_collect::<Vec<_>>().await?;
         let (objects, deeper): (Vec<_>, Vec<_>) =
             all.into_iter().partition(|object| object.location.parts().count() == depth);
         let mut common_prefixes: Vec<Path> =

@@ -51,7 +51,8 @@ pub struct Dialect {
 impl Dialect {
     /// Logs what the engine is as soon as it answers.
     pub fn start(args: &Args, engine: Engine, kvkeep: Client) -> Arc<Self> {
-        let (has_slot_dir, max_line_bytes) = (args.llama.slot_dir.is_some(), args.limits.max_body_bytes);
+        let has_slot_dir = args.llama.slot_dir.is_some();
+        let max_line_bytes = args.limits.max_body_bytes;
         let dialect = Arc::new(Self { engine, kvkeep, kind: Mutex::default(), has_slot_dir, max_line_bytes });
         let this = Arc::clone(&dialect);
         tokio::spawn(async move {

@@ -62,7 +62,8 @@ fn list(value: Value) -> Vec<Value> {
 }
 
 fn messages(given: Value) -> Result<Vec<Value>> {
-    let (mut messages, mut names) = (Vec::new(), HashMap::new());
+    let mut messages = Vec::new();
+    let mut names = HashMap::new();
     for mut message in list(given) {
         let mut native = json!({"role": message["role"]});
         if let Some(id) = message.get("tool_call_id") {
@@ -120,7 +121,8 @@ impl NativeAnswer {
             json!({"index": 0, "delta": {"content": message["content"], "reasoning": message["thinking"]}});
         if let Some(calls) = message["tool_calls"].as_array() {
             let translate = |(call, index): (&Value, usize)| {
-                let (name, arguments) = (&call["function"]["name"], call["function"]["arguments"].to_string());
+                let name = &call["function"]["name"];
+                let arguments = call["function"]["arguments"].to_string();
                 json!({"index": index, "id": call["id"], "function": {"name": name, "arguments": arguments}})
             };
             choice["delta"]["tool_calls"] = calls.iter().zip(self.calls..).map(translate).collect();

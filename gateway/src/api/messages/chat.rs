@@ -12,7 +12,8 @@ const MAX_TOKENS: u64 = 4096;
 const THINKING_TOKENS: u64 = 10_000;
 
 pub fn translate(request: Map<String, Value>, is_llama_server: bool) -> Result<Map<String, Value>> {
-    let (mut request, mut chat) = (Value::Object(request), Map::new());
+    let mut request = Value::Object(request);
+    let mut chat = Map::new();
     let Value::Array(turns) = request["messages"].take() else {
         return Err(ApiError::invalid("messages", "'messages' must be a list of messages."));
     };
@@ -90,7 +91,8 @@ fn messages_of(turn: Value, is_llama_server: bool) -> Vec<Value> {
         return if is_empty_answer { Vec::new() } else { vec![turn] };
     }
     let mut messages: Vec<_> = blocks(content, "tool_result").map(result).collect();
-    let (parts, calls) = (parts_of(content), blocks(content, "tool_use").map(call).collect::<Vec<_>>());
+    let parts = parts_of(content);
+    let calls = blocks(content, "tool_use").map(call).collect::<Vec<_>>();
     let thinking: String = blocks(content, "thinking").filter_map(|block| block["thinking"].as_str()).collect();
     if parts.is_empty() && calls.is_empty() && thinking.is_empty() {
         return messages;
@@ -128,7 +130,8 @@ fn call(block: &Value) -> Value {
 }
 
 fn result(block: &Value) -> Value {
-    let (mut message, content) = (json!({"role": "tool", "tool_call_id": block["tool_use_id"]}), &block["content"]);
+    let mut message = json!({"role": "tool", "tool_call_id": block["tool_use_id"]});
+    let content = &block["content"];
     let has_image = blocks(content, "image").next().is_some();
     message["content"] = if has_image { parts_of(content).into() } else { text_of(content).into() };
     message

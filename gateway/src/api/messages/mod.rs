@@ -91,8 +91,8 @@ fn cache_controls(body: &Map<String, Value>) -> Vec<&Value> {
 /// Returns what all turns of a chat have in common, although `cache_control` moves from block to block.
 fn beginning_of(body: &Map<String, Value>) -> Value {
     let tools: Vec<_> = list(field(body, "tools")).iter().map(|tool| &tool["name"]).collect();
-    let (system, question) =
-        (chat::system_text(field(body, "system")), text_of(&field(body, "messages")[0]["content"]));
+    let system = chat::system_text(field(body, "system"));
+    let question = text_of(&field(body, "messages")[0]["content"]);
     json!([body.get("model"), tools, system, question])
 }
 

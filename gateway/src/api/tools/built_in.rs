@@ -68,7 +68,8 @@ pub fn computer_preview(environment: &str, width: u32, height: u32) -> Signature
 }
 
 fn computer_action() -> Value {
-    let (n, buttons) = (integer(), one_of(&["left", "right", "wheel", "back", "forward"]));
+    let n = integer();
+    let buttons = one_of(&["left", "right", "wheel", "back", "forward"]);
     let actions = [
         json!({"type": one_of(&["screenshot", "wait"])}),
         json!({"type": one_of(&["click"]), "button": buttons, "x": n, "y": n}),

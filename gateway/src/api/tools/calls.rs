@@ -9,7 +9,8 @@ use crate::item::ItemBody;
 
 /// `None`: the arguments do not fit a built-in tool.
 pub fn to_item(tool: &Tool, call_id: String, arguments: &str) -> Option<ItemBody> {
-    let (name, namespace) = (tool.name.clone(), tool.namespace.clone());
+    let name = tool.name.clone();
+    let namespace = tool.namespace.clone();
     Some(match tool.kind {
         ToolKind::Function => ItemBody::FunctionCall { call_id, name, namespace, arguments: arguments.to_owned() },
         ToolKind::Custom => {

@@ -53,7 +53,8 @@ fn select<'a>(named: &[Value], tools: &'a Toolbox) -> Result<Vec<&'a Tool>> {
             members.extend([(tool.name.clone(), tool), (format!("{namespace}.{}", tool.name), tool)]);
         }
     }
-    let (mut functions, mut namespaces) = (HashSet::new(), HashSet::new());
+    let mut functions = HashSet::new();
+    let mut namespaces = HashSet::new();
     for entry in named {
         let [kind, name] = ["type", "name"].map(|field| entry[field].as_str().unwrap_or_default());
         match ToolKind::of(if kind.is_empty() { "function" } else { kind }) {

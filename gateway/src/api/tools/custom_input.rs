@@ -19,7 +19,8 @@ impl InputDecoder {
     pub fn push(&mut self, piece: &str) -> String {
         self.rest.push_str(piece);
         let Some(start) = self.has_begun.then_some(0).or_else(|| self.opening()) else { return String::new() };
-        let (mut text, mut rest) = (String::new(), &self.rest[start..]);
+        let mut text = String::new();
+        let mut rest = &self.rest[start..];
         loop {
             let plain;
             (plain, rest) = rest.split_at(rest.find(['"', '\\']).unwrap_or(rest.len()));

@@ -89,7 +89,8 @@ pub fn qualified(namespace: Option<&str>, name: &str) -> String {
 
 /// Also returns the list as a reply shows it, which is without the hosted tools.
 pub fn read(param: &str, list: Vec<Value>) -> Result<(Vec<Tool>, Vec<Value>)> {
-    let (mut tools, mut shown) = (Vec::new(), Vec::new());
+    let mut tools = Vec::new();
+    let mut shown = Vec::new();
     for (index, mut given) in list.into_iter().enumerate() {
         let fields = Fields::of(&format!("{param}[{index}]"), given.clone())?;
         if given["type"] == "namespace" {
@@ -185,7 +186,8 @@ fn tool(mut fields: Fields, namespace: Option<&str>) -> Result<Option<Tool>> {
 /// Warns once for each type of tool or item, because agents send the same ones with every request.
 pub fn warn_of_hosted(type_name: &str) {
     static WARNED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
-    let (mut warned, name) = (WARNED.lock(), quoted(type_name));
+    let mut warned = WARNED.lock();
+    let name = quoted(type_name);
     if warned.len() < MAX_WARNINGS && warned.insert(name.clone()) {
         tracing::warn!(r#type = ?name, "a hosted tool is left out of the prompts: offer a tool that the client executes instead");
     }

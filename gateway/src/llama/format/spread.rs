@@ -31,7 +31,8 @@ impl Caches {
     /// Fails if the file contains another kind of cache, such as a compressed one, which may not tolerate gaps.
     pub fn open(file: File, geometry: Geometry) -> Result<Self> {
         let mut reader = Reader::new(&file)?;
-        let ((version, _, tokens), mut attention) = (reader.preamble()?, Vec::new());
+        let (version, _, tokens) = reader.preamble()?;
+        let mut attention = Vec::new();
         if let Some(Attention { extension, has_values, .. }) = geometry.attention {
             attention.push(reader.attention(version, tokens.len(), extension, has_values)?);
             let mut attempt = reader;
@@ -57,10 +58,13 @@ impl Caches {
 
     /// Writes a slot file for a longer prompt.
     pub fn write_spread(&self, file: &File, tokens: &[u32]) -> Result<()> {
-        let (short, long) = (self.tokens.len(), tokens.len());
+        let short = self.tokens.len();
+        let long = tokens.len();
         ensure!((3..=long / 2).contains(&short), "{short} tokens of a slot file cannot be spread over {long}");
-        let (mut writer, count) = (Writer { file, at: 0 }, tokens.len() as u32);
-        let (spread, mut starts) = (spread(self.tokens.len() as u32, count), Vec::new());
+        let mut writer = Writer { file, at: 0 };
+        let count = tokens.len() as u32;
+        let spread = spread(self.tokens.len() as u32, count);
+        let mut starts = Vec::new();
         writer.preamble(&self.geometry, tokens)?;
         for (attention, positions, strips) in &self.attention {
             let cells = cells_from(0, positions);
@@ -118,7 +122,9 @@ fn cells_from(first: u32, positions: &[u32]) -> Vec<u32> {
 /// Returns a position below `tokens` for each cell. Their distances from the end grow geometrically, so that some of them lie between any
 /// two usual sizes of a window. Only integers are used, since stored sketches depend on the result.
 fn spread(cells: u32, tokens: u32) -> Vec<u32> {
-    let (mut positions, mut distance, steps) = (vec![0; cells as usize], 0, cells - 1);
+    let mut positions = vec![0; cells as usize];
+    let mut distance = 0;
+    let steps = cells - 1;
     for step in 0..steps {
         let exponent = step * tokens.ilog2();
         distance = (((steps + exponent % (steps - 1)) << (exponent / (steps - 1))) / steps).max(distance + 1);

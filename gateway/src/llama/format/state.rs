@@ -156,7 +156,9 @@ impl StateLayout {
     /// Returns whether the window of such a file still has its first cell, and the KV cache of the last token.
     pub fn read_sparse(&self, file: &File, geometry: &Geometry) -> Result<(bool, Vec<u8>)> {
         let mut reader = Reader::new(file)?;
-        let (tokens, mut has_first, mut last) = (reader.preamble()?.2.len(), false, Vec::new());
+        let tokens = reader.preamble()?.2.len();
+        let mut has_first = false;
+        let mut last = Vec::new();
         for attention in geometry.attention.iter().chain(&self.window) {
             let (_, positions, strips) =
                 reader.attention(self.version, tokens, attention.extension, attention.has_values)?;

@@ -202,7 +202,8 @@ fn blocks_that_do_not_fit_the_file_are_refused() {
     let (geometry, _) = SlotFile::examine(file_of(&Writer::random(0).bytes())).unwrap();
     let create = |cells| SlotFile::create(file_of(&[]), &geometry, vec![5, 6], cells, 0);
     assert!(create(vec![1, 1]).is_err() && create(vec![0, 2]).is_err() && create(vec![0]).is_err());
-    let (file, token) = (create(vec![1, 0]).unwrap(), geometry.token_bytes());
+    let file = create(vec![1, 0]).unwrap();
+    let token = geometry.token_bytes();
     assert!(file.write_blocks(0, &[vec![0; token + 1].into()]).is_err());
     assert!(file.write_blocks(1, &[vec![0; 2 * token].into()]).is_err());
 }
@@ -254,7 +255,8 @@ fn varied_slot_files_cause_no_panic() {
     let parser = crate::fuzzing::Parser {
         samples: (0..24).map(with_state).chain([short]).collect(),
         mutate: |input, donor, rng| {
-            let (mut fields, donor) = (to_numbers(input), to_numbers(donor));
+            let mut fields = to_numbers(input);
+            let donor = to_numbers(donor);
             let at = rng.random_range(0..=fields.len());
             match (fields.get_mut(at), rng.random_range(0..6)) {
                 (Some(field), 0 | 1) => *field = field.wrapping_add_signed(rng.random_range(-2..3)),

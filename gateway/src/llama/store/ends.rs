@@ -37,7 +37,8 @@ impl Header {
     pub fn split(end: &Bytes) -> Result<(Self, Bytes)> {
         let mut fields = end.as_chunks().0.iter().copied().map(u64::from_le_bytes);
         let mut field = || fields.next().with_context(|| format!("a stored end has only {} bytes", end.len()));
-        let (nonce, length) = (field()?, field()?);
+        let nonce = field()?;
+        let length = field()?;
         let window_first = (length & IS_WINDOW != 0).then(field).transpose()?.map(|first| first as usize);
         let state_bytes = length & !(IS_SORTED | IS_WINDOW);
         ensure!(state_bytes <= MAX_STATE_BYTES, "a stored state exceeds {MAX_STATE_BYTES} bytes");
@@ -127,7 +128,9 @@ impl Ends<'_> {
     }
 
     fn members(&self, header: Header, length: usize) -> Members {
-        let (end, part_bytes, step) = (self.keys.end(length), self.parts.max_bytes, self.slice_tokens());
+        let end = self.keys.end(length);
+        let part_bytes = self.parts.max_bytes;
+        let step = self.slice_tokens();
         let of_order = if header.state_bytes > 0 && !header.is_sorted { (4 * length).div_ceil(part_bytes) } else { 0 };
         let mut order = piece_keys(&end, header.nonce, of_order + (header.state_bytes as usize).div_ceil(part_bytes));
         let state = order.split_off(of_order);
@@ -148,7 +151,8 @@ impl Ends<'_> {
 
     /// Creates the slot file for all tokens, with its state but without the attention layers.
     pub async fn load(&self, header: Header, file: File) -> Result<Arc<SlotFile>> {
-        let (tokens, call) = (self.keys.tokens.to_vec(), aside(self.call));
+        let tokens = self.keys.tokens.to_vec();
+        let call = aside(self.call);
         let members = match self.files.geometry.has_state {
             true => self.complete(header, tokens.len()).await?,
             false => self.members(header, tokens.len()),
@@ -160,7 +164,8 @@ impl Ends<'_> {
         let geometry = self.files.geometry.clone();
         let create = move || SlotFile::create(file, &geometry, tokens, cells, header.state_bytes);
         let file = Arc::new(spawn_blocking(create).await??);
-        let (target, part_bytes) = (Arc::clone(&file), self.parts.max_bytes);
+        let target = Arc::clone(&file);
+        let part_bytes = self.parts.max_bytes;
         if let Some(first) = header.window_first {
             return self.load_window(target, first, &members).await.map(|()| file);
         }
@@ -172,8 +177,11 @@ impl Ends<'_> {
 
     async fn load_window(&self, file: Arc<SlotFile>, first: usize, members: &Members) -> Result<()> {
         const WRONG: &str = "a stored window has the wrong size";
-        let (call, step, Range { start, end }) = (aside(self.call), self.slice_tokens(), members.sliced.clone());
-        let (width, length) = (self.files.states.window_bytes().context(WRONG)?, file.tokens.len());
+        let call = aside(self.call);
+        let step = self.slice_tokens();
+        let Range { start, end } = members.sliced.clone();
+        let width = self.files.states.window_bytes().context(WRONG)?;
+        let length = file.tokens.len();
         let mut head = Bytes::from(self.parts.get(&members.state, &call).await?.concat());
         ensure!(first < length && head.len() == (length - first - (end - start)) * width, WRONG);
         let tail = head.split_off((start - first) * width);
@@ -182,7 +190,8 @@ impl Ends<'_> {
             && !lacks_one_cell(self.traits, length - first)
             && self.traits.window.is_some_and(|it| it.is_trimmed || it.size.is_some());
         let window = Arc::new(self.files.states.add_window(&file, first - usize::from(is_padded))?);
-        let (target, state) = (Arc::clone(&file), Arc::clone(&window));
+        let target = Arc::clone(&file);
+        let state = Arc::clone(&window);
         let write = move |index: usize, slices: Vec<Bytes>| {
             ensure!(slices.iter().all(|slice| slice.len() == step * width), WRONG);
             state.write(&target, start + index * step, &slices)
@@ -201,7 +210,9 @@ impl Ends<'_> {
 
     /// Returns the keys of the end and of its state.
     pub async fn save(&self, saved: &Arc<Dissection>, source: Source) -> Result<Vec<Bytes>> {
-        let (length, part_bytes, state) = (source.tokens, self.parts.max_bytes, source.state(saved));
+        let length = source.tokens;
+        let part_bytes = self.parts.max_bytes;
+        let state = source.state(saved);
         if let Ok(stored) = self.parts.get(&[self.keys.end(length)], &aside(self.call)).await
             && let Ok(members) = self.complete(Header::split(&stored[0])?.0, length).await
         {
@@ -221,7 +232,9 @@ impl Ends<'_> {
         let ignores_order = edges.is_some() || self.traits.checkpoints == Checkpoints::Visible;
         let is_sorted = state_bytes > 0 && (ignores_order || saved.file.cells.is_sorted());
         let header = Header { nonce: rand::random(), state_bytes, is_sorted, window_first };
-        let (members, saved, whole) = (self.members(header, length), Arc::clone(saved), length / BLOCK_TOKENS);
+        let members = self.members(header, length);
+        let saved = Arc::clone(saved);
+        let whole = length / BLOCK_TOKENS;
         let of_order = members.order.len();
         let check = ValueCheck::of_blocks(&self.files.geometry);
         let read = move |index: usize| {
@@ -238,21 +251,26 @@ impl Ends<'_> {
             }
         };
         let all = members.all();
-        let (before, own) = (&self.keys.blocks[..whole], &all[members.slices.len()..]);
+        let before = &self.keys.blocks[..whole];
+        let own = &all[members.slices.len()..];
         self.parts.put_each(before, own, self.call, move |range| range.map(&read).collect()).await?;
         Ok(all)
     }
 
     /// Puts the slices that no other state has stored, and returns the cells before and after the slices.
     async fn save_window(&self, saved: &Arc<Dissection>, source: Source, first: usize) -> Result<Bytes> {
-        let (length, step, saved) = (source.tokens, self.slice_tokens(), Arc::clone(saved));
+        let length = source.tokens;
+        let step = self.slice_tokens();
+        let saved = Arc::clone(saved);
         let members = self.members(Header { window_first: Some(first), ..Header::default() }, length);
         let check = self.files.states.window_check();
         let read = move |tokens: Range<usize>| check.finite(source.state(&saved).read(&saved.file, tokens, step)?);
-        let (stored, mut index) = (self.parts.which_stored(&members.slices, &aside(self.call)).await?, 0);
+        let stored = self.parts.which_stored(&members.slices, &aside(self.call)).await?;
+        let mut index = 0;
         let runs: Vec<_> = stored.chunk_by(bool::eq).map(|run| (run[0], run.len())).collect();
         for (is_stored, count) in runs {
-            let (start, read) = (members.sliced.start + index * step, read.clone());
+            let start = members.sliced.start + index * step;
+            let read = read.clone();
             if !is_stored {
                 let read = move |range: Range<usize>| read(start + range.start * step..start + range.end * step);
                 let before = &self.keys.blocks[..start / BLOCK_TOKENS];

@@ -106,7 +106,8 @@ impl Parts {
         F: Fn(std::ops::Range<usize>) -> Result<Vec<Vec<u8>>> + Clone + Send + 'static,
     {
         for first in (0..chain.len()).step_by(self.batch()) {
-            let (range, read) = (first..chain.len().min(first + self.batch()), read.clone());
+            let range = first..chain.len().min(first + self.batch());
+            let read = read.clone();
             let parts = spawn_blocking(move || read(range)).await??;
             let blocks = chain[first..].iter().zip(parts).map(|(key, part)| PutBlock::of(key.clone(), part.into()));
             let parent = chain[..first].last().or(before.last()).cloned();

@@ -94,7 +94,8 @@ mod tests {
 
     #[test]
     fn a_link_or_the_server_of_another_user_in_a_shared_folder_is_refused() {
-        let (shared, target) = (with_mode(0o1777), with_mode(0o755));
+        let shared = with_mode(0o1777);
+        let target = with_mode(0o755);
         let subfolder = ServerFolder::choose(shared.clone());
         std::os::unix::fs::symlink(&target, &subfolder.path).unwrap();
         assert!(subfolder.create().unwrap_err().to_string().contains("is a link"));

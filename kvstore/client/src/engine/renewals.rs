@@ -23,9 +23,11 @@ pub(super) struct LeaseRenewals(Arc<Mutex<HashMap<LeaseId, AbortHandle>>>);
 impl LeaseRenewals {
     /// Renews a lease until it is stopped or has ended.
     pub(super) fn start(&self, lease: Lease, health: &Arc<ServerHealth>) {
-        let (tasks, health) = (Arc::clone(&self.0), Arc::clone(health));
+        let tasks = Arc::clone(&self.0);
+        let health = Arc::clone(health);
         let renewing = async move {
-            let (pause, mut ends) = ((lease.ttl / RENEWALS_PER_TTL).max(MIN_PAUSE), Instant::now() + lease.ttl);
+            let pause = (lease.ttl / RENEWALS_PER_TTL).max(MIN_PAUSE);
+            let mut ends = Instant::now() + lease.ttl;
             while Instant::now() + pause < ends {
                 tokio::time::sleep(pause).await;
                 let Ok((namespace, _)) = health.ready(ends).await else { continue };

@@ -32,7 +32,8 @@ impl Pieces {
     /// Joins consecutive sizes into pieces of at most `piece_bytes`, of which `width` saturate the path. A larger item is a piece of its
     /// own, and a transfer without items has one empty piece.
     pub(super) fn cut(sizes: impl Iterator<Item = u64>, piece_bytes: u64, width: usize) -> Self {
-        let (mut waiting, mut last) = (VecDeque::new(), Piece::default());
+        let mut waiting = VecDeque::new();
+        let mut last = Piece::default();
         for (n, bytes) in sizes.enumerate() {
             if n > 0 && last.bytes + bytes > piece_bytes {
                 waiting.push_back(std::mem::replace(&mut last, Piece { range: n..n, bytes: 0 }));

@@ -142,7 +142,8 @@ impl Case {
 
     /// Makes calls for some time, which must all miss. Returns the time of each.
     fn misses_for(&self, time: Duration) -> Vec<Duration> {
-        let (began, mut times) = (Instant::now(), Vec::new());
+        let began = Instant::now();
+        let mut times = Vec::new();
         while began.elapsed() < time {
             let (is_hit, took) = self.simulation.run(self.hits());
             assert!(!is_hit);
@@ -206,7 +207,8 @@ fn a_call_ends_at_a_deadline_before_the_liveness_timeout() {
 #[test]
 fn a_cancelled_call_ends_at_once() {
     for method in METHODS {
-        let (case, pending) = (Case::new(Caller::Engine, method, Outage::Stopped), pending());
+        let case = Case::new(Caller::Engine, method, Outage::Stopped);
+        let pending = pending();
         let cancel = async {
             tokio::time::sleep(PACE).await;
             pending.cancel.notify_one();

@@ -94,7 +94,9 @@ impl TransferScheduler {
         limit: TimeLimit,
         move_piece: &MovePiece<'_>,
     ) -> Result<(), Miss> {
-        let (mut left, turn, began) = (pieces.count(), Arc::new(Notify::new()), Instant::now());
+        let mut left = pieces.count();
+        let turn = Arc::new(Notify::new());
+        let began = Instant::now();
         let id = self.change(|state| {
             state.last_id += 1;
             state.turns.insert(state.last_id, Arc::clone(&turn));
@@ -102,7 +104,8 @@ impl TransferScheduler {
             state.last_id
         });
         let _place = SchedulePlace { scheduler: self, direction, id };
-        let (mut moving, mut result) = (FuturesUnordered::new(), Ok(()));
+        let mut moving = FuturesUnordered::new();
+        let mut result = Ok(());
         while left > 0 {
             while let Some(piece) = self.change(|state| state.schedule.start(direction, id)) {
                 let ending = move_piece(piece.range.clone(), limit.after(Instant::now()));

@@ -17,7 +17,9 @@ pub struct Clock(());
 impl Clock {
     pub fn stop() -> Self {
         NOW.set(Some(Duration::ZERO));
-        let (clock, start, day) = (Self(()), Instant::now(), Duration::from_secs(86_400));
+        let clock = Self(());
+        let start = Instant::now();
+        let day = Duration::from_secs(86_400);
         clock.advance(day);
         assert_eq!(start.elapsed(), day, "the standard library does not read the simulated clock");
         clock

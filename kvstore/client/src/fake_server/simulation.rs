@@ -58,7 +58,8 @@ impl Simulation {
 
     /// Runs a future of the client. Returns its result and the time that it took.
     pub fn run<T>(&self, future: impl Future<Output = T>) -> (T, Duration) {
-        let (mut future, began) = (pin!(future), Instant::now());
+        let mut future = pin!(future);
+        let began = Instant::now();
         while began.elapsed() < MAX_RUN {
             // Each yield lets the runtime handle its sockets, timers and tasks.
             let turn = async {

@@ -161,7 +161,10 @@ impl Chooser<'_> {
         let hello = self.client.hello();
         related.retain(|n| n.tenant == hello.tenant && (n.name == names[0] || n.name.starts_with(&names[1])));
         related.sort_by_cached_key(|n| (names.iter().take_while(|name| **name != n.name).count(), n.name.clone()));
-        let (mut own, mut rivals, mut free, mut first) = (None, Vec::new(), Vec::new(), None);
+        let mut own = None;
+        let mut rivals = Vec::new();
+        let mut free = Vec::new();
+        let mut first = None;
         for listed in &related {
             let occupant = self.occupant_of(listed).await?;
             match occupant {

@@ -36,7 +36,8 @@ impl FileStamp {
 
     fn of(about: &Metadata) -> Self {
         let time = |seconds: i64, nanoseconds: i64| i128::from(seconds) * 1_000_000_000 + i128::from(nanoseconds);
-        let (modified, changed) = (time(about.mtime(), about.mtime_nsec()), time(about.ctime(), about.ctime_nsec()));
+        let modified = time(about.mtime(), about.mtime_nsec());
+        let changed = time(about.ctime(), about.ctime_nsec());
         Self::new(about.ino(), about.len(), modified, changed)
     }
 
@@ -100,7 +101,8 @@ impl WeightsFile {
     fn read(&self, file: &mut File) -> io::Result<String> {
         let path = self.path.display();
         tracing::info!("reading {path} to identify the weights. Until then, nothing is loaded or saved");
-        let (mut digest, mut buffer) = (Context::new(&SHA256), vec![0; READ_BYTES]);
+        let mut digest = Context::new(&SHA256);
+        let mut buffer = vec![0; READ_BYTES];
         loop {
             match file.read(&mut buffer) {
                 Ok(0) => return Ok(hex::encode(digest.finish())),

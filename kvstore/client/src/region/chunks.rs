@@ -164,7 +164,8 @@ impl Drop for StagingChunk {
 
 /// Divides consecutive sizes into as few chunks as possible. The error is a size that no chunk can hold.
 pub(crate) fn divide(sizes: impl Iterator<Item = u64>, chunk_bytes: u64) -> Result<Vec<Range<usize>>, u64> {
-    let (mut chunks, mut used) = (Vec::<Range<usize>>::new(), 0);
+    let mut chunks = Vec::<Range<usize>>::new();
+    let mut used = 0;
     for (n, bytes) in sizes.enumerate() {
         match chunks.last_mut() {
             _ if bytes > chunk_bytes => return Err(bytes),

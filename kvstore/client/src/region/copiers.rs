@@ -99,8 +99,10 @@ impl Copiers {
         let pieces: Vec<_> = sizes.iter().enumerate().flat_map(of_part).collect();
         let wanted = sizes.iter().sum::<u64>().div_ceil(PIECE_BYTES) as usize;
         let end = EndOfCopies(Arc::new(RwLock::new(Some(Box::new(copy)))));
-        let ((sender, done), unfinished) = (oneshot::channel(), AtomicUsize::new(pieces.len()));
-        let (next, copy) = (AtomicUsize::new(0), Arc::clone(&end.0));
+        let (sender, done) = oneshot::channel();
+        let unfinished = AtomicUsize::new(pieces.len());
+        let next = AtomicUsize::new(0);
+        let copy = Arc::clone(&end.0);
         let job = Arc::new(CopyJob { pieces, next, copy, unfinished, done: Some(sender) });
         if let Some((queue, threads @ 1..)) = (wanted > 1).then(|| self.0.get_or_init(start)) {
             queue.push(Some(job), wanted.min(*threads));
@@ -115,7 +117,8 @@ impl Copiers {
 
 /// Starts the threads, and returns their queue and their number.
 fn start() -> (Arc<JobQueue>, usize) {
-    let (queue, threads) = (Arc::new(JobQueue::default()), processors().min(MAX_THREADS));
+    let queue = Arc::new(JobQueue::default());
+    let threads = processors().min(MAX_THREADS);
     let spawn = |&thread: &usize| {
         let queue = Arc::clone(&queue);
         let run = move || {
@@ -179,7 +182,8 @@ mod tests {
 
     #[tokio::test]
     async fn no_copy_runs_after_its_call_was_dropped() {
-        let (copiers, steps) = (Copiers::default(), Arc::new(AtomicUsize::new(0)));
+        let copiers = Copiers::default();
+        let steps = Arc::new(AtomicUsize::new(0));
         let counted = Arc::clone(&steps);
         let copy = move |_, _| {
             std::thread::sleep(Duration::from_millis(2));

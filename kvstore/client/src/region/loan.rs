@@ -44,7 +44,8 @@ impl BorrowedSlots {
         let socket = socket.map(UnixStream::from).filter(|socket| socket.set_nonblocking(true).is_ok());
         self.loans.push(socket.ok_or_else(|| Error::protocol("a loan has arrived without its descriptor"))?);
         let locate = |slot: &v1::LentSlot| {
-            let (item, file) = (slot.item as usize, self.files.get(&slot.file)?);
+            let item = slot.item as usize;
+            let file = self.files.get(&slot.file)?;
             Some(((first + item, file.address(slot.offset, bytes_of(item)?)?), Arc::clone(file)))
         };
         let located: Option<(Vec<_>, Vec<_>)> = loan.slots.iter().map(locate).collect();

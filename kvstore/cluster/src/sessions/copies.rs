@@ -25,7 +25,9 @@ pub(super) struct Copies {
 
 impl Copies {
     pub(super) fn new<N: SessionNode>(node: &N) -> Self {
-        let (mut members, wanted, accepts_fewer) = (node.members(), node.wanted_copies(), node.accepts_fewer_copies());
+        let mut members = node.members();
+        let wanted = node.wanted_copies();
+        let accepts_fewer = node.accepts_fewer_copies();
         members.0.iter_mut().for_each(|member| member.answers &= !member.stalls);
         // The only copy must not be on a node that is about to be removed.
         let leaves = members.get(node.member()).is_none_or(|own| own.leaves && !own.status.no_disk);

@@ -85,7 +85,9 @@ mod tests {
 
     #[test]
     fn waiting_appends_share_a_report_that_began_after_their_losses() {
-        let (state, losses, reports) = (GcState::default(), Cell::new(0), Cell::new(0));
+        let state = GcState::default();
+        let losses = Cell::new(0);
+        let reports = Cell::new(0);
         // A block is removed during each report.
         let report = async || {
             let covered = losses.replace(losses.get() + 1);

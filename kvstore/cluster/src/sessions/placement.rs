@@ -107,7 +107,8 @@ impl Members {
     /// Whether `node` is in another zone, and on another host, than all of `others`. Greater is safer.
     pub fn distance(&self, node: MemberId, others: &[MemberId]) -> (bool, bool) {
         let location = |node| self.get(node).map(|member| member.status.location).unwrap_or_default();
-        let (own, others) = (location(node), || others.iter().map(|other| location(*other)));
+        let own = location(node);
+        let others = || others.iter().map(|other| location(*other));
         (!others().any(|other| own.shares_zone(other)), !others().any(|other| own.shares_host(other)))
     }
 
@@ -149,7 +150,8 @@ impl Members {
     /// replicas the first ones are kept, so that all nodes choose the same.
     pub fn kept(&self, replicas: &[Replica], copies: usize, is_lost: impl Fn(MemberId) -> bool) -> Vec<Replica> {
         let mut left: Vec<Replica> = replicas.iter().copied().filter(|replica| !is_lost(replica.node)).collect();
-        let (mut kept, mut nodes) = (Vec::new(), Vec::new());
+        let mut kept = Vec::new();
+        let mut nodes = Vec::new();
         while kept.len() < copies {
             let rank = |replica: &Replica| (self.can_complete(replica), self.distance(replica.node, &nodes));
             let Some(at) = (0..left.len()).rev().max_by_key(|at| rank(&left[*at])) else { break };

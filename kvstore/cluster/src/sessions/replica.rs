@@ -117,7 +117,8 @@ async fn incomplete_replica<N: SessionNode>(
 /// The other nodes that may have the durable blocks of a session and send heartbeats. Those with all blocks come first, and
 /// those that stall last.
 pub fn sources<N: SessionNode>(node: &N, session: &Session) -> Vec<MemberId> {
-    let (mut replicas, members) = (session.replicas.clone(), node.members());
+    let mut replicas = session.replicas.clone();
+    let members = node.members();
     replicas
         .sort_by_key(|replica| (members.get(replica.node).is_some_and(|member| member.stalls), !replica.is_complete()));
     let others = replicas.iter().map(|replica| replica.node).filter(|other| *other != node.member());

@@ -25,9 +25,12 @@ pub fn warm_for_change<'a>(directory: &Directory, digests: impl Iterator<Item = 
 }
 
 fn warm<'a>(directory: &Directory, digests: impl Iterator<Item = &'a Digest>, warm_absent: impl Fn(&[Digest])) {
-    let (slab, mut digests) = (&directory.slab, digests.peekable());
+    let slab = &directory.slab;
+    let mut digests = digests.peekable();
     while let Some(first) = digests.peek() {
-        let (mut found, mut absent, mut absent_count) = ([None; BURST], [**first; BURST], 0);
+        let mut found = [None; BURST];
+        let mut absent = [**first; BURST];
+        let mut absent_count = 0;
         for (found, digest) in found.iter_mut().zip(digests.by_ref()) {
             *found = slab.find(digest);
             absent[absent_count] = *digest;

@@ -70,7 +70,8 @@ impl<'a> PrefixLoader<'a> {
         let blocks = Vec::from_iter(parts.chunk_by(|a, b| a.id.digest == b.id.digest));
         // Spare parts of windows and states are found by walking entries.
         let may_fold = self.layout.groups.iter().all(|group| group.rule == Rule::All);
-        let (mut rest, mut run) = (&blocks[..], Vec::new());
+        let mut rest = &blocks[..];
+        let mut run = Vec::new();
         while let [first, ..] = rest {
             run.clear();
             if may_fold && self.may_begin_run(&first[0]) {
@@ -128,7 +129,8 @@ impl<'a> PrefixLoader<'a> {
 
     /// Whether a block will be stored under its own index, and is not the parent of its own run.
     fn may_end_run(&self, parts: &[FoundPart], parent_of_run: Option<Digest>) -> bool {
-        let (slab, first) = (&self.directory.slab, &parts[0]);
+        let slab = &self.directory.slab;
+        let first = &parts[0];
         let has_index = slab.find(&first.id.digest).is_none_or(|id| slab[id].index >= first.index);
         has_index
             && parent_of_run != Some(first.id.digest)
@@ -139,7 +141,8 @@ impl<'a> PrefixLoader<'a> {
     fn folded_entry(&self, parts: &[FoundPart]) -> Option<DirectoryEntry> {
         let first = &parts[0];
         let mut e = DirectoryEntry::new(first.id.digest, LayoutId::UNUSED, first.index, Instant(0));
-        let (expected, mut lifetime) = (self.layout.parts_at(first.index).count(), Lifetime::NONE);
+        let expected = self.layout.parts_at(first.index).count();
+        let mut lifetime = Lifetime::NONE;
         for part in parts {
             if !self.fits(part) || (part.index, part.parent) != (first.index, first.parent) {
                 return None;
@@ -156,7 +159,8 @@ impl<'a> PrefixLoader<'a> {
     fn insert_run(&mut self, run: &mut [DirectoryEntry], last: &Digest) {
         let directory = &mut *self.directory;
         let id = directory.slab.find(last).expect("`may_end_run` has checked its parts");
-        let (like, mut usage) = (directory.slab[id].clone(), Usage::default());
+        let like = directory.slab[id].clone();
+        let mut usage = Usage::default();
         for e in run.iter_mut() {
             e.set_resident(super::Level::Lower, true);
             e.set(DirectoryEntry::DURABLE, e.durability() == Durability::Durable);
@@ -206,8 +210,11 @@ pub(super) mod tests {
                         30 | 31 => (Durability::Cached, RetainedBy::Caller, Lifetime::until(5000 + u64::from(other))),
                         _ => (Durability::Cached, RetainedBy::Caller, Lifetime::FOREVER),
                     };
-                    let (id, parent, version, len, place) =
-                        (m.id, m.parent, m.version, m.len, place(u64::from(n) * 8 + u64::from(rank)));
+                    let id = m.id;
+                    let parent = m.parent;
+                    let version = m.version;
+                    let len = m.len;
+                    let place = place(u64::from(n) * 8 + u64::from(rank));
                     FoundPart { id, parent, index, version, len, durability, retained_by, lifetime, place }
                 };
                 blocks.push((0..ranks).map(found).collect());
@@ -225,7 +232,8 @@ pub(super) mod tests {
         layout: &KvLayout,
         calls: impl Iterator<Item = &'a [FoundPart]>,
     ) -> (Directory, Vec<FoundPart>) {
-        let (mut directory, mut refused) = (Directory::new(DirectoryLimits::default(), kind), Vec::new());
+        let mut directory = Directory::new(DirectoryLimits::default(), kind);
+        let mut refused = Vec::new();
         directory.promises_mut().set_zero(1000);
         for parts in calls {
             refused.extend(PrefixLoader::new(&mut directory, HANDLE, TenantId(0), layout).load(parts).unwrap());

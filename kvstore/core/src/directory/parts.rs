@@ -75,7 +75,8 @@ impl TrackedPart {
     ) -> Self {
         const { assert!(MAX_GROUPS <= 1 << 6 && MAX_RANKS <= 1 << 10) };
         let retained_by = if durability == Durability::Cached { RetainedBy::Caller } else { retained_by };
-        let (version, len) = (version.0.into(), len.into());
+        let version = version.0.into();
+        let len = len.into();
         Self { version, copies: Default::default(), len, at: group.0 << 10 | rank.0, durability, retained_by }
     }
 
@@ -142,7 +143,8 @@ impl TrackedPart {
     /// The usage of this part, without that of its block.
     pub(crate) fn usage(&self) -> Usage {
         let [upper_bytes, lower_bytes] = Level::BOTH.map(|level| if self.on(level) { self.len().into() } else { 0 });
-        let (durable_parts, durable_bytes) = (u64::from(self.durability == Durability::Durable), self.durable_bytes());
+        let durable_parts = u64::from(self.durability == Durability::Durable);
+        let durable_bytes = self.durable_bytes();
         Usage { blocks: 0, parts: 1, upper_bytes, lower_bytes, durable_parts, durable_bytes }
     }
 

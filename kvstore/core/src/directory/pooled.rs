@@ -112,7 +112,8 @@ impl PooledDirectory<'_> {
     /// would cut a prefix which another node continues.
     pub fn eviction_cost(&mut self, mut bytes: u64, now: Instant) -> f32 {
         let Directory { policy, slab, quotas, pool: Some(pool), .. } = &mut *self.0 else { return f32::INFINITY };
-        let (level, mut leaves) = (pool.level, Vec::new());
+        let level = pool.level;
+        let mut leaves = Vec::new();
         for order in &*quotas.orders(level) {
             policy.update(slab, *order, level, now);
             policy.coldest(slab, *order, level, &mut |id| {
@@ -128,7 +129,8 @@ impl PooledDirectory<'_> {
         let beyond = leaves.get(MAX_LOOKS - 1).map_or(f32::INFINITY, |id| f32::from_bits(cost(&slab[*id])));
         leaves.retain(|id| slab[*id].resident_children[level as usize] == 0);
         let mut next: BinaryHeap<_> = leaves.iter().enumerate().map(|(n, id)| Reverse((cost(&slab[*id]), n))).collect();
-        let (mut highest, mut children) = (0, HashMap::new());
+        let mut highest = 0;
+        let mut children = HashMap::new();
         for _ in 0..MAX_LOOKS {
             if bytes == 0 {
                 break;
@@ -156,7 +158,8 @@ impl PooledDirectory<'_> {
     /// `None`: it is leased, pinned or on the lower level, and stays.
     pub fn hand_over(&mut self, digest: &Digest) -> Option<Vec<Located>> {
         let Some(id) = self.0.slab.find(digest) else { return Some(Vec::new()) };
-        let (e, [upper, lower]) = (&self.0.slab[id], DirectoryEntry::PINNED);
+        let e = &self.0.slab[id];
+        let [upper, lower] = DirectoryEntry::PINNED;
         if e.leases > 0 || e.resident(Level::Lower) || e.has(DirectoryEntry::DURABLE | upper | lower) {
             return None;
         }

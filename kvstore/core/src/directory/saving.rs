@@ -58,7 +58,8 @@ impl SavedPrefix {
     pub fn read(bytes: &mut &[u8]) -> Option<Self> {
         let [namespace, version] = [take(bytes)?, take(bytes)?].map(u32::from_le_bytes);
         let handle = Handle { namespace: NamespaceId(namespace), weights_version: WeightsVersion(version) };
-        let ([has_parent], parent) = (take(bytes)?, Digest::from_bytes(take(bytes)?));
+        let [has_parent] = take(bytes)?;
+        let parent = Digest::from_bytes(take(bytes)?);
         let mut parent = (has_parent != 0).then_some(parent);
         let len = u32::from_le_bytes(take(bytes)?) as usize;
         let run = RunBytes::from_bytes(bytes.split_off(..len)?);
@@ -73,7 +74,10 @@ impl SavedPrefix {
                 let Promise { durability, retained_by, lifetime } =
                     Promise::new(part.durability, part.retained_by, lifetime);
                 let id = PartId { digest: e.digest, group: part.group(), rank: part.rank() };
-                let (index, version, len, place) = (e.index, part.version(), part.len(), part.place()?);
+                let index = e.index;
+                let version = part.version();
+                let len = part.len();
+                let place = part.place()?;
                 parts.push(FoundPart { id, parent, index, version, len, durability, retained_by, lifetime, place });
             }
             parent = Some(e.digest);
@@ -119,7 +123,8 @@ impl<E, W: FnMut(&[u8]) -> Result<(), E>> PrefixSaver<'_, W> {
     fn flush(&mut self) -> Result<(), E> {
         let blocks = std::mem::take(&mut self.waiting);
         let Some(first) = blocks.first() else { return Ok(()) };
-        let (layout, parent) = (first.layout, self.directory.slab.parent_digest(&first.digest));
+        let layout = first.layout;
+        let parent = self.directory.slab.parent_digest(&first.digest);
         self.save(layout, parent, &RunBytes::encode(blocks.iter()), blocks.into_iter())
     }
 
@@ -130,7 +135,8 @@ impl<E, W: FnMut(&[u8]) -> Result<(), E>> PrefixSaver<'_, W> {
         run: &RunBytes,
         blocks: impl Iterator<Item = DirectoryEntry>,
     ) -> Result<(), E> {
-        let (directory, record) = (self.directory, &mut self.record);
+        let directory = self.directory;
+        let record = &mut self.record;
         let handle = directory.layouts.get(layout).handle;
         record.clear();
         record.extend([handle.namespace.0, handle.weights_version.0].map(u32::to_le_bytes).as_flattened());
@@ -195,7 +201,8 @@ mod tests {
                 before.eviction_mut().access(&part.id.digest, &RequestInfo::NONE, Instant(7));
             }
             let expected = stored(&before, &parts);
-            let (in_dram, at) = (meta(part(900, 0, 0), 999, Some(0)), Placed::Upper(slot(1)));
+            let in_dram = meta(part(900, 0, 0), 999, Some(0));
+            let at = Placed::Upper(slot(1));
             before.insert(&in_dram, &layout, at, &RequestInfo::NONE, Instant(9)).unwrap();
             let (bytes, count) = saved(&before);
             let (after, refused) = loaded(PolicyKind::Lru, &layout, [&read(&bytes)[..]].into_iter());

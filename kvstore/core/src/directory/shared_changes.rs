@@ -132,10 +132,12 @@ mod tests {
     #[test]
     fn one_of_several_threads_adds_each_copy_and_nobody_finds_half_of_a_part() {
         const BLOCKS: u32 = 20_000;
-        let (mut dir, start) = (directory(), Barrier::new(4));
+        let mut dir = directory();
+        let start = Barrier::new(4);
         let layout = begin(&mut dir, BLOCKS);
         let add_all = |writer: u32| {
-            let (mut copies, version) = (Vec::new(), Version(writer.into()));
+            let mut copies = Vec::new();
+            let version = Version(writer.into());
             start.wait();
             for (n, rank) in (0..BLOCKS).flat_map(|n| [(n, 1), (n, 2)]) {
                 let meta = PartMeta { version, len: writer, ..of_rank(n, rank) };

@@ -51,7 +51,8 @@ impl DirectoryEviction<&mut Directory> {
             }
             // A folded block has another one after it.
             let can_go = |id: &EntryId| {
-                let (e, level_index) = (&self.0.slab[*id], level as usize);
+                let e = &self.0.slab[*id];
+                let level_index = level as usize;
                 let is_shared = e.resident_children[level_index] > u32::from(!e.has(DirectoryEntry::SHARED));
                 let is_held = e.leases > 0 || e.has(DirectoryEntry::PINNED[level_index]);
                 !is_shared && !is_held && orders.contains(&e.order(level))
@@ -171,10 +172,11 @@ mod tests {
 
     #[test]
     fn a_copy_has_the_history_of_its_original() {
-        let (holder, mut reader) =
-            (directory(PolicyKind::Sage), Directory::new(DirectoryLimits::default(), PolicyKind::Sage));
+        let holder = directory(PolicyKind::Sage);
+        let mut reader = Directory::new(DirectoryLimits::default(), PolicyKind::Sage);
         put(&mut reader, &plain(), 0, None, 0, true);
-        let (fresh, history) = (reader.eviction().history(&digest(0)), holder.eviction().history(&digest(0)));
+        let fresh = reader.eviction().history(&digest(0));
+        let history = holder.eviction().history(&digest(0));
         assert_ne!(fresh, history);
         [0, u32::MAX].into_iter().for_each(|invalid| reader.eviction_mut().adopt_history(&digest(0), invalid));
         assert_eq!(reader.eviction().history(&digest(0)), fresh);

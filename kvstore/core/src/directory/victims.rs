@@ -101,7 +101,8 @@ impl Chosen {
 
     /// Its parts that lose their copy on `level`.
     fn parts(self, directory: &Directory, level: Level) -> impl Iterator<Item = Located> {
-        let (e, groups) = (&directory.slab[self.id], self.groups(directory));
+        let e = &directory.slab[self.id];
+        let groups = self.groups(directory);
         let parts = e.parts.iter().filter(move |part| part.on(level) && is_among(part, groups));
         parts.map(|part| directory.located(e, part))
     }
@@ -138,7 +139,8 @@ impl DirectoryEviction<&mut Directory> {
 
     /// Evicts victims until the batch is full, or the next one is [undecided](EvictionBatch::undecided), or there is none.
     pub fn evict(&mut self, batch: &mut EvictionBatch, choice: VictimChoice, now: Instant) {
-        let (level, mut warmed) = (batch.level, 0);
+        let level = batch.level;
+        let mut warmed = 0;
         for _ in 0..MAX_VICTIMS {
             let Some(chosen) = batch.has_room().then(|| self.choose(choice, level, now)).flatten() else { return };
             let e = &self.0.slab[chosen.id];
@@ -146,7 +148,8 @@ impl DirectoryEviction<&mut Directory> {
                 warmed = warm_prefix_end(&self.0.slab, chosen.id, level, batch.blocks_left(&e.parts));
             }
             warmed -= 1;
-            let (before, value) = (batch.parts.len(), self.0.policy.value(e, now));
+            let before = batch.parts.len();
+            let value = self.0.policy.value(e, now);
             batch.parts.extend(chosen.parts(self.0, level).map(|part| (part, value)));
             let parts = batch.parts[before..].iter().map(|(part, _)| part);
             if parts.clone().any(|part| part.leased || part.place.is_none()) {
@@ -162,8 +165,8 @@ impl DirectoryEviction<&mut Directory> {
     }
 
     fn choose(&mut self, choice: VictimChoice, level: Level, now: Instant) -> Option<Chosen> {
-        let (quotas, leased) =
-            (&self.0.quotas, if choice == VictimChoice::InTurn { Leased::WaitFor } else { Leased::PassOver });
+        let quotas = &self.0.quotas;
+        let leased = if choice == VictimChoice::InTurn { Leased::WaitFor } else { Leased::PassOver };
         let orders = match choice {
             VictimChoice::Any | VictimChoice::InTurn => quotas.orders(level),
             VictimChoice::For(tenant) => vec![quotas.of(tenant).order(level)].into(),
@@ -227,7 +230,8 @@ mod tests {
 
     #[test]
     fn a_batch_ends_with_the_block_that_fills_it_or_before_one_that_would_be_lost() {
-        let (mut dir, layout) = (directory(), layout(&[(Rule::All, 1, 3)]));
+        let mut dir = directory();
+        let layout = layout(&[(Rule::All, 1, 3)]);
         put_prefix(&mut dir, &layout, 1, false);
         (1..100).for_each(|n| put(&mut dir, &layout, n, Some(n - 1), n, true));
         let by_size = evict(&mut dir, Level::Upper, 301);

@@ -10,7 +10,8 @@ fn open(name: SessionName, uid: u64, from: Option<SessionId>) -> SessionCommand 
 }
 
 fn leaving(m: &Machine, n: u8, only_blocks: bool) -> LeavingSession {
-    let (revision, properties) = (m.get(n).revision(), m.get(n).clone());
+    let revision = m.get(n).revision();
+    let properties = m.get(n).clone();
     LeavingSession { name: name(n), revision, properties, only_blocks, parent: None }
 }
 

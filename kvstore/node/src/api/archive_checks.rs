@@ -23,14 +23,16 @@ impl ArchiveApi {
         call: &ApiCall,
         request: v1::CheckArchiveRequest,
     ) -> Result<v1::CheckArchiveReply> {
-        let (tier, until) = (self.archive()?, self.config.limits.end_of_wait(call, request.wait_ms));
+        let tier = self.archive()?;
+        let until = self.config.limits.end_of_wait(call, request.wait_ms);
         if let Some(after) = request.page_token.strip_prefix(VERIFY) {
             return verify_objects(tier, after, until).await;
         }
-        let (after, census) = (page_token(&request.page_token)?, &tier.lifecycle.census);
+        let after = page_token(&request.page_token)?;
+        let census = &tier.lifecycle.census;
         let page = continued(until, tier.read_page(None, after, PAGE_OBJECTS, until)).await?;
-        let (lost, is_last) =
-            (continued(until, tier.lifecycle.scan.find_lost(&page, after)).await?, page.next.is_none());
+        let lost = continued(until, tier.lifecycle.scan.find_lost(&page, after)).await?;
+        let is_last = page.next.is_none();
         if is_last {
             continued(until, census.count()).await?;
         }
@@ -57,8 +59,11 @@ impl ArchiveApi {
 
 /// Verifies the objects after an object or a folder for about half of the time.
 async fn verify_objects(tier: &ArchiveTier, after: &str, until: Instant) -> Result<v1::CheckArchiveReply> {
-    let (mut reply, last_start) = (v1::CheckArchiveReply::default(), until - until.duration_since(Instant::now()) / 2);
-    let (last, mut page, mut _hold) = (ObjectName::parse(after), ArchivePage::default(), None);
+    let mut reply = v1::CheckArchiveReply::default();
+    let last_start = until - until.duration_since(Instant::now()) / 2;
+    let last = ObjectName::parse(after);
+    let mut page = ArchivePage::default();
+    let mut _hold = None;
     if let Some(folder) = last.map(|name| name.copy.scope()) {
         _hold = Some(continued(until, tier.archive.refresh(folder, Urgency::Operator)).await?);
         (page.folders, page.next) = (vec![folder], Some(folder));
@@ -104,7 +109,8 @@ fn check_page(tier: &ArchiveTier, page: &ArchivePage, will_verify: bool) -> v1::
     } else {
         Vec::new()
     };
-    let (expiring, inventory) = (unneeded(0).len().saturating_sub(orphans.len()), tier.archive.inventory());
+    let expiring = unneeded(0).len().saturating_sub(orphans.len());
+    let inventory = tier.archive.inventory();
     let mut reply = v1::CheckArchiveReply {
         objects: inventory.totals_of(&page.folders).objects,
         orphaned: (orphans.len() + page.foreign.len()) as u64,

@@ -30,7 +30,8 @@ impl FsckRuns {
             let ended = runs.iter().position(|(_, result)| result.has_changed().is_err()).ok_or_else(busy)?;
             runs.remove(ended);
         }
-        let (id, (done, result)) = (rand::random::<u64>().max(1), watch::channel(None));
+        let id = rand::random::<u64>().max(1);
+        let (done, result) = watch::channel(None);
         runs.push_back((id, result.clone()));
         crate::tasks::spawn(async move { done.send_replace(Some(check.await)) });
         Ok((id, result))

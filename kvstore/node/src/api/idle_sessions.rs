@@ -51,7 +51,8 @@ impl SessionPageToken {
             |namespace, id| Some(ListCursor::Active(Some(SessionName { namespace, id: SessionId::new(id).ok()? })));
         let decode = || {
             let (namespace, text) = token.split_first_chunk()?;
-            let (namespace, text) = (u32::from_le_bytes(*namespace), std::str::from_utf8(text).ok()?);
+            let namespace = u32::from_le_bytes(*namespace);
+            let text = std::str::from_utf8(text).ok()?;
             if namespace != 0 {
                 return Some(Self { began_ms: 0, cursor: active(NamespaceId(namespace), text)? });
             }
@@ -154,8 +155,8 @@ impl IdleSessions {
         self.blocks.views.of_client(call.caller.tenant, name.namespace)?;
         let keeps = declared.is_some();
         let declared = declared.cloned().unwrap_or_default();
-        let (deadline, changes_ttl) =
-            (call.deadline.into_std(), |session: &Session| ![0, session.ttl_ms].contains(&declared.ttl_ms));
+        let deadline = call.deadline.into_std();
+        let changes_ttl = |session: &Session| ![0, session.ttl_ms].contains(&declared.ttl_ms);
         let changes = |session: &Session| {
             !session.open
                 || (keeps && session.is_implicit())
@@ -220,10 +221,12 @@ impl IdleSessions {
         let after = Some(Scope { namespace: hash, session: Some(after) });
         let page = continued(call.deadline, tier.read_page(Some(hash), after, filter.most, call.deadline)).await?;
         self.sessions.group.consensus().barrier().await?;
-        let (now_ms, current) = (self.blocks.clock.steady_unix_ms(), ports.current_blocks(namespace));
+        let now_ms = self.blocks.clock.steady_unix_ms();
+        let current = ports.current_blocks(namespace);
         let info = |folder: &Scope| {
             let copy = tier.archive.inventory().newest_copy(*folder)?;
-            let (s, name) = (&copy.session, SessionName { namespace: namespace.id, id: copy.session.id.clone() });
+            let s = &copy.session;
+            let name = SessionName { namespace: namespace.id, id: copy.session.id.clone() };
             // A session that has returned since the start of the list may not have been among those of the cluster.
             let was_listed =
                 self.sessions.group.stored().get(&name).is_some_and(|here| here.residence.returned_ms <= began_ms);

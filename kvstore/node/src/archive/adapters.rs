@@ -153,7 +153,8 @@ impl SessionBlocks for NodePorts {
                 remote.copy_part(Caller::node(namespace.tenant), namespace.handle(), id, None).await;
             }
         }
-        let (located, mut parts) = (self.blocks.inventory.located(&digest), Vec::new());
+        let located = self.blocks.inventory.located(&digest);
+        let mut parts = Vec::new();
         let lasts = |id| {
             self.blocks.inventory.promised(id).is_some_and(|known| known.promise.lifetime.ends_ms == Lifetime::NEVER)
         };
@@ -172,8 +173,11 @@ impl SessionBlocks for NodePorts {
     }
 
     async fn usable(&self, namespace: &NamespaceRecord, digests: &[Digest]) -> Result<u32> {
-        let (blocks, caller) = (Arc::clone(&self.blocks), Caller::node(namespace.tenant));
-        let (request_id, handle, digests) = (RequestId::default(), namespace.handle(), digests.to_vec());
+        let blocks = Arc::clone(&self.blocks);
+        let caller = Caller::node(namespace.tenant);
+        let request_id = RequestId::default();
+        let handle = namespace.handle();
+        let digests = digests.to_vec();
         let lookup = Lookup { request_id, handle, digests, lease: None, promote: false, statuses: false };
         let found = tokio::task::spawn_blocking(move || blocks.lookup(caller, &RequestInfo::NONE, &lookup));
         Ok(found.await.map_err(|_| cut_short())??.outcome.prefix_blocks)
@@ -283,7 +287,8 @@ impl NodeHost for NodePorts {
             LifecycleEvent::BlocksDropped => self.counters.archive_token_only_copies.one(),
             LifecycleEvent::ListingFailed => self.loads.pause(),
             LifecycleEvent::Tick => {
-                let (counters, traffic) = (&self.counters, &self.loads.archive.bucket.traffic);
+                let counters = &self.counters;
+                let traffic = &self.loads.archive.bucket.traffic;
                 for (counter, value) in [
                     (&counters.archive_requests, &traffic.requests),
                     (&counters.archive_failed_requests, &traffic.failed_requests),

@@ -26,7 +26,8 @@ pub(super) struct PrefixUploads {
 
 impl PrefixUploads {
     pub async fn round(self: Arc<Self>) -> Result<()> {
-        let (archive, began) = (&self.lifecycle.ports.archive, Instant::now());
+        let archive = &self.lifecycle.ports.archive;
+        let began = Instant::now();
         if archive.config.prefix_bytes.0 == 0 {
             return Ok(());
         }

@@ -77,7 +77,8 @@ impl Removals {
 
     /// As [`Self::delete_session`], whatever its copy, and also in the namespaces of its tenant that only the archive has.
     pub(crate) async fn erase_session(&self, caller: Caller, name: &SessionName) -> Result<bool> {
-        let (namespace, mut existed) = (self.blocks.views.get(caller.tenant, name.namespace)?, false);
+        let namespace = self.blocks.views.get(caller.tenant, name.namespace)?;
+        let mut existed = false;
         // These come first, because a repeated call may depend on the session.
         if let Some(Lifecycle { deletions, ports, .. }) = self.lifecycle.as_deref() {
             existed = deletions
@@ -96,7 +97,8 @@ impl Removals {
         if let Some(lifecycle) = &self.lifecycle {
             return lifecycle.deletions.delete(&lifecycle.ports.place(name)?, deadline()).await;
         }
-        let (had_branches, existed) = (self.drop_branches(name).await?, self.sessions.drop_session(name).await?);
+        let had_branches = self.drop_branches(name).await?;
+        let existed = self.sessions.drop_session(name).await?;
         // A client may have made another branch in the meantime.
         Ok(self.drop_branches(name).await? || had_branches || existed)
     }
@@ -104,7 +106,8 @@ impl Removals {
     /// Deletes the branches of a session, and their own branches, in the cluster. Returns whether there were any.
     async fn drop_branches(&self, name: &SessionName) -> Result<bool> {
         self.group.consensus().barrier().await?;
-        let (mut all, mut searched) = (vec![name.clone()], 0);
+        let mut all = vec![name.clone()];
+        let mut searched = 0;
         while let Some(found) = all.get(searched).map(|name| branches::stored(&self.group.stored(), name)) {
             all.extend(found.into_iter().map(|(name, _)| name));
             searched += 1;
@@ -137,7 +140,8 @@ impl Removals {
         }
         lifecycle.calls.admit(name, Intent::Change, deadline()).await?;
         lifecycle.deletions.check_no_better_copy(&place, deadline()).await?;
-        let (weights_version, cut) = (branch.weights_version, SessionCut { blocks: Some(0), tokens: 0 });
+        let weights_version = branch.weights_version;
+        let cut = SessionCut { blocks: Some(0), tokens: 0 };
         let empty = async {
             if branch.open {
                 group.change(&SessionCommand::Set { name: name.clone(), change: SessionChange::Open(false) }).await?;
@@ -260,7 +264,8 @@ fn deadline() -> Instant {
 
 /// Fails if the archive may have sessions of a namespace that the cluster does not have.
 async fn refuse_only_archived(ports: &Ports, namespace: &NamespaceRecord) -> Result<()> {
-    let (archive, folder) = (&ports.archive, ports.folder_of(namespace));
+    let archive = &ports.archive;
+    let folder = ports.folder_of(namespace);
     let after = Some(Scope { session: Some(NameHash::PREFIXES), ..folder });
     let objects = SAMPLED_OBJECTS + archive.inventory().within(Some(folder)).count();
     // One listing could be incomplete.

@@ -27,7 +27,8 @@ impl TenantShares {
     /// `None`: all tenants together would have more than `max`, or this one more than its share of it.
     pub fn take(self: &Arc<Self>, tenant: TenantId, amount: u64, max: u64) -> Option<TakenShare> {
         let mut of_tenant = self.0.lock();
-        let (all, own) = (of_tenant.values().sum::<u64>(), of_tenant.get(&tenant).copied().unwrap_or(0));
+        let all = of_tenant.values().sum::<u64>();
+        let own = of_tenant.get(&tenant).copied().unwrap_or(0);
         if all + amount > max || own + amount > TenantId::max_share(max) {
             return None;
         }

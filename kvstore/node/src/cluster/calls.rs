@@ -90,10 +90,12 @@ impl RemoteNode {
         tenant: TenantId,
         patience: Patience,
     ) -> Result<CallConnection> {
-        let (address, instance) = (self.address.read().clone(), cluster.instance(tenant));
+        let address = self.address.read().clone();
+        let instance = cluster.instance(tenant);
         let purpose = Calls { tenant_id: tenant.0, instance_id: Bytes::copy_from_slice(&instance.0) };
         let silence = self.silence_limit(cluster, patience);
-        let (limit, began) = (silence + DIAL_ROUND_TRIPS * self.health.lock().round_trip(), Instant::now());
+        let limit = silence + DIAL_ROUND_TRIPS * self.health.lock().round_trip();
+        let began = Instant::now();
         let dialed = cluster.identity.dial(&address, self.id, Purpose::Calls(purpose), limit).await;
         if dialed.is_err() && began.elapsed() >= limit {
             self.stall();
@@ -157,7 +159,8 @@ impl RemoteNode {
                 self.calls.give_back(tenant, self.connect(cluster, tenant, Patience::Full).await?);
             }
         }
-        let (began, beat) = (Instant::now(), Message::Heartbeat(v1::Heartbeat {}));
+        let began = Instant::now();
+        let beat = Message::Heartbeat(v1::Heartbeat {});
         let patience = if self.health.lock().stalls() { Patience::Full } else { Patience::Brief };
         // A refusal is a sign of life, too.
         let _ = self.exchange(cluster, pinged, beat, patience).await?;

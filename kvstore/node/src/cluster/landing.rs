@@ -33,7 +33,8 @@ impl ClientMemory {
         len: usize,
         sums: &mut RunningSums,
     ) -> io::Result<bool> {
-        let (flag, mut left) = (self.cancel_flag.as_ref(), len);
+        let flag = self.cancel_flag.as_ref();
+        let mut left = len;
         let result = {
             let mut reading = pin!(frames.payload(&mut self.buffer.as_mut_slice()[at..at + len], |piece| {
                 sums.add(piece);

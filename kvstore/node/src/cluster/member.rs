@@ -48,7 +48,8 @@ impl ClusterMember {
             gone_after: Duration::from_millis(config.cluster.replace_after_ms),
         });
         let links = ClusterLinks::new(&config.rdma, &connections, blocks);
-        let (pooling, config) = (Pooling::new(config, blocks), &config.cluster);
+        let pooling = Pooling::new(config, blocks);
+        let config = &config.cluster;
         let remote = RemoteBlocks::new(
             &connections,
             &pooling,

@@ -50,7 +50,8 @@ impl Membership {
 
     /// Lets other nodes lead the raft groups, because this node stops.
     pub(crate) async fn hand_over(&self) {
-        let ([catalogue, sessions], answers) = (&self.groups, |member| self.cluster.answers(member));
+        let [catalogue, sessions] = &self.groups;
+        let answers = |member| self.cluster.answers(member);
         tokio::join!(catalogue.hand_over(answers), sessions.hand_over(answers));
     }
 
@@ -63,7 +64,8 @@ impl Membership {
 
     /// Admits a node with its number and its blocks. The cluster was recovered without it.
     pub(super) async fn readmit(&self, join: &Join, address: &str) -> Result<v1::NodeHelloReply> {
-        let (sender, name) = (MemberId(join.node), &join.name);
+        let sender = MemberId(join.node);
+        let name = &join.name;
         // If the recovered node had not heard of the sender yet, another node can have its number now.
         let known = self.catalogue.member(sender);
         let is_other = known.is_some_and(|known| known.join_number != join.join_number);
@@ -145,12 +147,14 @@ impl Membership {
 
     /// Stores name and address of this node in the catalogue, if they have changed.
     async fn update_own_record(&self, records: &[MemberRecord]) -> Result<()> {
-        let (member, identity) = (self.cluster.member(), &self.cluster.identity);
+        let member = self.cluster.member();
+        let identity = &self.cluster.identity;
         let known = records.iter().find(|record| record.id == member);
         if known.is_some_and(|r| r.removed || r.name == identity.name && r.address == identity.address) {
             return Ok(());
         }
-        let (name, address) = (identity.name.clone(), identity.address.clone());
+        let name = identity.name.clone();
+        let address = identity.address.clone();
         self.catalogue.apply(CatalogueCommand::UpdateMember { member, name, address }).await.map(|_| ())
     }
 }

@@ -53,7 +53,8 @@ pub(crate) struct PrefixMoves {
 
 impl PrefixMoves {
     pub(super) fn new(cluster: &Arc<Cluster>, blocks: &Arc<BlockStore>) -> Arc<Self> {
-        let (cluster, blocks) = (Arc::clone(cluster), Arc::clone(blocks));
+        let cluster = Arc::clone(cluster);
+        let blocks = Arc::clone(blocks);
         Arc::new(Self { cluster, blocks, waiting: Mutex::default(), added: Notify::new() })
     }
 
@@ -67,14 +68,15 @@ impl PrefixMoves {
 
     /// Another node has found a prefix on this one.
     pub(crate) fn lent(&self, lookup: &Lookup, found: &LookupResult) {
-        let (layout, (prefix, rest)) =
-            (&found.namespace.layout, lookup.digests.split_at(found.outcome.prefix_blocks as usize));
+        let layout = &found.namespace.layout;
+        let (prefix, rest) = lookup.digests.split_at(found.outcome.prefix_blocks as usize);
         let (Some(end), Some(next)) = (prefix.last(), rest.get(layout.boundary_blocks() as usize - 1)) else { return };
         let Some(index) = self.blocks.sharing.prefix_slice(end, 1).blocks.first().map(|block| block.index) else {
             return;
         };
         // A node with many blocks advertises only these.
-        let (tokens, gap) = (layout.tokens_per_block, max_gap(layout.tokens_per_block));
+        let tokens = layout.tokens_per_block;
+        let gap = max_gap(layout.tokens_per_block);
         let before = prefix.iter().rev().zip((0..=index).rev()).take(gap).find(|(_, at)| is_advertised(*at, tokens));
         let after = rest.iter().zip(index + 1..).take(gap).find(|(_, at)| is_advertised(*at, tokens));
         let pairs = [Some([end, next]), before.zip(after).map(|(before, after)| [before.0, after.0])];

@@ -57,7 +57,9 @@ impl Unplaced {
     /// Takes the oldest block whose first part `is_ready`, with as many of its successors as fit into `max_bytes`.
     fn take_piece(&mut self, max_bytes: u64, is_ready: impl Fn(&HeldPart) -> bool) -> Vec<HeldPart> {
         while self.order.pop_front_if(|digest| !self.parts.contains_key(digest)).is_some() {}
-        let (mut next, mut piece, mut bytes) = (self.order.front().copied(), Vec::<HeldPart>::new(), 0);
+        let mut next = self.order.front().copied();
+        let mut piece = Vec::<HeldPart>::new();
+        let mut bytes = 0;
         while let Some(digest) = next.filter(|next| self.parts.get(next).is_some_and(|parts| is_ready(&parts[0]))) {
             let parts = self.parts.remove(&digest).unwrap_or_default();
             if let Some(parent) = parts[0].meta.parent {
@@ -87,7 +89,8 @@ pub(super) struct Placer {
 impl Placer {
     /// Places blocks until this node stops. It sends one piece at a time, because each reply changes the costs.
     pub(super) async fn place(self: Arc<Self>) {
-        let (held, mut unplaced) = (&self.blocks.held, Unplaced::default());
+        let held = &self.blocks.held;
+        let mut unplaced = Unplaced::default();
         let is_whole = |part: &HeldPart| self.blocks.inventory.is_whole(&part.meta.id.digest);
         let is_late = |part: &HeldPart| held.is_due(part) || part.since.elapsed() > MAX_HOLD / 2;
         let placing = async {
@@ -112,7 +115,9 @@ impl Placer {
     }
 
     fn choose(&self, piece: &[HeldPart]) -> MemberId {
-        let (own, now, first) = (self.cluster.member(), self.cluster.now(), &piece[0].meta);
+        let own = self.cluster.member();
+        let now = self.cluster.now();
+        let first = &piece[0].meta;
         let cost = |node: &Arc<RemoteNode>| Some((node.id, node.health.lock().usable(now)?.eviction_cost?));
         let mut costs: Vec<_> = self.cluster.nodes.read().values().filter_map(cost).collect();
         // An engine has computed blocks again that another node still has.
@@ -122,7 +127,8 @@ impl Placer {
         }
         costs.extend(self.spiller.eviction_cost().map(|cost| (own, cost)));
         let block_bytes = bytes_of(&piece[..piece.partition_point(|part| part.meta.id.digest == first.id.digest)]);
-        let (home, prefix_bytes) = (self.home(first).unwrap_or(own), block_bytes * u64::from(first.index));
+        let home = self.home(first).unwrap_or(own);
+        let prefix_bytes = block_bytes * u64::from(first.index);
         choose_node(
             NewPiece { home, bytes: bytes_of(piece), prefix_bytes },
             own,
@@ -144,7 +150,8 @@ impl Placer {
     async fn send(&self, node: &RemoteNode, piece: &[HeldPart]) -> bool {
         let PartMeta { handle, tenant, .. } = piece[0].meta;
         let parts = Some(parts_to_proto(&PartList { handle, ids: piece.iter().map(|part| part.meta.id).collect() }));
-        let (source, bytes) = (self.cluster.member().0, bytes_of(piece));
+        let source = self.cluster.member().0;
+        let bytes = bytes_of(piece);
         let offer = Message::Offer(v1::OfferRequest { parts, source, bytes, is_new: true, ..Default::default() });
         let answer = tokio::select! {
             answer = node.call(&self.cluster, tenant, offer, Patience::Brief) => answer.ok(),
@@ -159,7 +166,8 @@ impl Placer {
 
     /// Drops the copies of this node soon. They would hide its clients' uses from the policy of the new holder.
     fn hand_over(&self, piece: Vec<HeldPart>, holder: MemberId) {
-        let (blocks, namespace) = (Arc::clone(&self.blocks), piece[0].meta.handle.namespace);
+        let blocks = Arc::clone(&self.blocks);
+        let namespace = piece[0].meta.handle.namespace;
         let mut digests: Vec<_> = piece.iter().map(|part| part.meta.id.digest).collect();
         digests.dedup();
         self.pooling.note_sent(&digests, holder);

@@ -65,7 +65,8 @@ impl Pooling {
             return None;
         }
         let used = namespaces.entry(id).or_default();
-        let (before, result) = (used.is_pooled(), change(used));
+        let before = used.is_pooled();
+        let result = change(used);
         if before != used.is_pooled() {
             tracing::info!(namespace = id.0, pooled = !before, "the placement of new blocks has changed");
             used.was_pooled = true;

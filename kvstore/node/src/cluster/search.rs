@@ -72,7 +72,8 @@ pub(crate) struct PrefixSearch<'a> {
 impl RemoteBlocks {
     /// Whether another node advertises more of a prefix than a lookup has found here.
     pub(crate) fn has_more(&self, lookup: &Lookup, found: &LookupResult) -> bool {
-        let (from, tokens) = (found.outcome.prefix_blocks as usize, found.namespace.layout.tokens_per_block);
+        let from = found.outcome.prefix_blocks as usize;
+        let tokens = found.namespace.layout.tokens_per_block;
         from < lookup.digests.len()
             && found.namespace.handle() == lookup.handle
             && self.cluster.index.has_any(&lookup.digests, from, tokens, &self.cluster.usable())
@@ -86,12 +87,16 @@ impl PrefixSearch<'_> {
 
     /// Searches until the prefix ends. If a node does not answer in time, the reason is `Late`.
     pub(crate) async fn run(&self) -> RemotePrefix {
-        let (cluster, Lookup { digests, request_id, .. }) = (&self.remote.cluster, self.lookup);
-        let (own, unit) = (self.found.outcome.prefix_blocks as usize, self.layout().boundary_blocks() as usize);
+        let cluster = &self.remote.cluster;
+        let Lookup { digests, request_id, .. } = self.lookup;
+        let own = self.found.outcome.prefix_blocks as usize;
+        let unit = self.layout().boundary_blocks() as usize;
         let mut prefix = RemotePrefix { blocks: own, reason: self.found.outcome.reason, ..RemotePrefix::default() };
         let known = || self.remote.leases.of_request(self.caller.instance, request_id);
         let mut id = self.found.lease.map(|(id, _)| id).or_else(known).unwrap_or(LeaseId(rand::random::<u64>().max(1)));
-        let (mut members, mut leases, mut is_late) = (cluster.usable(), Vec::new(), false);
+        let mut members = cluster.usable();
+        let mut leases = Vec::new();
+        let mut is_late = false;
         // The blocks of this node must reach the client in time.
         let now = Instant::now();
         let deadline = now + self.deadline.saturating_duration_since(now) * 3 / 4;
@@ -157,7 +162,8 @@ impl PrefixSearch<'_> {
         saved: Duration,
         deadline: Instant,
     ) -> (MemberId, usize, Option<v1::LookupResult>) {
-        let (cluster, tenant) = (Arc::clone(&self.remote.cluster), self.caller.tenant);
+        let cluster = Arc::clone(&self.remote.cluster);
+        let tenant = self.caller.tenant;
         let Some(node) = cluster.node(member) else { return (member, start, None) };
         let digests = &self.lookup.digests[start..];
         let query = v1::LookupQuery {
@@ -202,7 +208,8 @@ impl PrefixSearch<'_> {
         if !rest.iter().take(unit).any(|digest| blocks.inventory.is_whole(digest)) {
             return;
         }
-        let (request_id, digests) = (request_id.clone(), rest.to_vec());
+        let request_id = request_id.clone();
+        let digests = rest.to_vec();
         let lookup = Lookup { request_id, handle: *handle, digests, lease: *lease, promote: *promote, statuses: false };
         let Ok(found) = blocks.lookup_under(Some(*id), self.caller, &self.context.info, &lookup) else { return };
         prefix.blocks += found.outcome.prefix_blocks as usize;
@@ -214,9 +221,11 @@ impl PrefixSearch<'_> {
     /// Lets the leases of the other nodes end with the client's lease `id`.
     fn hold(&self, mut prefix: RemotePrefix, id: LeaseId, granted: &[(MemberId, v1::GrantedLease)]) -> RemotePrefix {
         let Some(ttl_ms) = granted.iter().map(|(_, lease)| lease.ttl_ms).min() else { return prefix };
-        let (ttl, Caller { instance, tenant, .. }) = (Duration::from_millis(ttl_ms.into()), self.caller);
+        let ttl = Duration::from_millis(ttl_ms.into());
+        let Caller { instance, tenant, .. } = self.caller;
         let holders = granted.iter().map(|(member, lease)| (*member, LeaseId(lease.lease_id))).collect();
-        let (request, ends) = (self.lookup.request_id.clone(), std::time::Instant::now() + ttl);
+        let request = self.lookup.request_id.clone();
+        let ends = std::time::Instant::now() + ttl;
         prefix.is_relayed = prefix.holders.last().is_some_and(|holder| {
             let end = (&self.lookup.digests[prefix.blocks - 1]).into();
             let hit = RemoteHit { end, holder: *holder, bytes: prefix.bytes, request: request.clone() };

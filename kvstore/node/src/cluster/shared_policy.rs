@@ -38,7 +38,8 @@ impl SharedPolicy {
     pub(super) async fn exchange(self: Arc<Self>) {
         let mut reported = None;
         while self.blocks.stopping().run_until_cancelled(tokio::time::sleep(EXCHANGE_EVERY)).await.is_some() {
-            let (pools, now) = (self.pooling.is_active(), self.blocks.clock.policy());
+            let pools = self.pooling.is_active();
+            let now = self.blocks.clock.policy();
             let others_pool = self.nodes().iter().any(|node| node.health.lock().status().pools);
             self.pooling.others_pool.store(others_pool, Ordering::Relaxed);
             let is_shared = pools || others_pool;
@@ -81,7 +82,8 @@ impl SharedPolicy {
 
     /// Tells the policy what the other nodes have stored, and them what it remembers of those blocks.
     async fn exchange_histories(&self) {
-        let (stored, mut histories) = (std::mem::take(&mut *self.cluster.stored_elsewhere.lock()), HashMap::new());
+        let stored = std::mem::take(&mut *self.cluster.stored_elsewhere.lock());
+        let mut histories = HashMap::new();
         for slice in stored.chunks(SLICE_KEYS) {
             histories.extend(self.blocks.sharing.stored_elsewhere(slice));
             tokio::task::yield_now().await;
@@ -106,7 +108,8 @@ impl SharedPolicy {
         for slice in changed.chunks(SLICE_KEYS) {
             tokio::task::yield_now().await;
             let are_gaps = Vec::from_iter(slice.iter().map(|digest| self.blocks.sharing.is_gap(digest)));
-            let (mut own, mut gaps) = (self.cluster.advertisements.lock(), self.cluster.gaps.lock());
+            let mut own = self.cluster.advertisements.lock();
+            let mut gaps = self.cluster.gaps.lock();
             for (digest, is_gap) in slice.iter().zip(are_gaps) {
                 let has_room = gaps.len() < own.limit() / GAP_SHARE;
                 let has_changed = if is_gap { has_room && gaps.insert(*digest) } else { gaps.remove(digest) };

@@ -40,7 +40,8 @@ impl ClusterSecret {
         secrets::read(path, setting, |bytes| {
             let text = str::from_utf8(bytes).map(str::to_owned).or_else(|_| secrets::decode(bytes))?;
             let secret = Self::new(&text)?;
-            let (path, has_comment) = (path.display(), secret.compared.lines().any(|line| line.starts_with("# ")));
+            let path = path.display();
+            let has_comment = secret.compared.lines().any(|line| line.starts_with("# "));
             if has_comment {
                 tracing::warn!(%path, "{setting} has under 16 bytes besides its comments, so these count as the secret");
             }

@@ -27,7 +27,8 @@ pub(crate) struct Origins {
 impl Origins {
     /// Forgets the settings that flags have changed from `before` to `after`.
     pub(crate) fn forget_changed(&mut self, before: &Config, after: &Config) {
-        let (before, after) = (flatten(before), flatten(after));
+        let before = flatten(before);
+        let after = flatten(after);
         self.lines.retain(|name, _| before.get(name) == after.get(name));
     }
 
@@ -57,7 +58,8 @@ pub(super) fn parse(text: &str) -> Result<(Config, BTreeMap<String, usize>)> {
     let mut file = DeTable::parse(text).map_err(|e| syntax_error(text, &e, &defaults))?.into_inner();
     let warnings = kvkeep_deprecated::rename_settings(&mut file).map_err(|cause| mistake().with("cause", cause))?;
     warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
-    let (mut settings, mut lines) = (SettingValues::new(), BTreeMap::new());
+    let mut settings = SettingValues::new();
+    let mut lines = BTreeMap::new();
     for (offset, name, written) in entries(&file, &defaults) {
         let line = line_at(text, offset);
         let value = match (defaults.get(&name), lines.insert(name.clone(), line)) {

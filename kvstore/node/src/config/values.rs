@@ -33,7 +33,8 @@ fn bytes(text: &str) -> Result<u64, String> {
 
 /// A plain size counts per second, and its letter case has no meaning, as in all releases.
 fn bytes_per_second(name: &str, text: &str) -> Result<u64, String> {
-    let (size, rate) = (bytes(text), units::rate(text));
+    let size = bytes(text);
+    let rate = units::rate(text);
     if size.as_ref().is_ok_and(|size| rate.as_ref().is_ok_and(|rate| *rate < *size as f64)) {
         tracing::warn!(
             "{name}: `{text}` is read as bytes per second; write the unit as in MB/s for bytes, or Mbit/s for bits"

@@ -50,7 +50,9 @@ pub(crate) async fn serve(cluster: Arc<Cluster>, listener: TcpListener, tls: Opt
             metrics::counter!("kvkeep_connections_refused_total").increment(1);
             continue;
         };
-        let (cluster, tls, this) = (Arc::clone(&cluster), tls.clone(), acceptor.clone());
+        let cluster = Arc::clone(&cluster);
+        let tls = tls.clone();
+        let this = acceptor.clone();
         // A stop waits only for the calls: the connections for raft messages end last.
         crate::tasks::spawn(async move {
             if let Err(error) = accept(cluster, tcp, peer, tls, this, turn).await {
@@ -79,7 +81,8 @@ async fn accept(
         read_hello(read).await.map(|(frames, call, hello)| (frames, write, call, hello))
     };
     let (frames, mut write, call, hello) = tokio::time::timeout(HELLO_TIMEOUT, greeting).await??;
-    let (api, sender) = (acceptor.api.get().cloned(), MemberId(hello.node));
+    let api = acceptor.api.get().cloned();
+    let sender = MemberId(hello.node);
     let membership = api.as_ref().and_then(|api| api.cluster.as_ref()).map(|member| &*member.membership);
     let opened = cluster.greet(&hello, membership).await.map(Message::NodeHelloReply);
     let refused = opened.is_err();
@@ -119,7 +122,8 @@ async fn serve_calls(
 ) -> io::Result<()> {
     let Some(connection) = acceptor.instances.admit_node(Via::Tcp(peer)) else { return Ok(()) };
     let instance = convert::instance_from_proto(&instance_id).map_err(io::Error::other)?;
-    let (tenant, via) = (TenantId(tenant_id), connection.via);
+    let tenant = TenantId(tenant_id);
+    let via = connection.via;
     let hello = ClientHello { instance, tenant, role: Role::Write, is_node: true, is_untied: false, via };
     connection.say_hello(hello, None).await.map_err(io::Error::other)?;
     let serving = connection::serve(api, connection, frames, write, acceptor.stop);

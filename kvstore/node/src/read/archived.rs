@@ -35,7 +35,8 @@ impl SlowTier for ArchivedBlocks {
     }
 
     fn restore<'a>(&'a self, call: ReadCall<'a>, wanted: WantedSession<'a>) -> BoxFuture<'a, Result<bool>> {
-        let (tenant, handle) = (call.caller.tenant, wanted.lookup.handle);
+        let tenant = call.caller.tenant;
+        let handle = wanted.lookup.handle;
         let loading = async move {
             self.loads.load_missing(tenant, handle, &wanted.lookup.digests).await;
             let search = PartSearch::new(handle);

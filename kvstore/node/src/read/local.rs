@@ -49,9 +49,12 @@ pub(crate) struct DramLoad<'a> {
 impl DramLoad<'_> {
     /// Loads as many of the first blocks as DRAM has room for.
     pub(crate) async fn run(mut self, all: &[Digest]) -> Option<Stop> {
-        let (store, call) = (self.blocks, self.call);
+        let store = self.blocks;
+        let call = self.call;
         let digests = &all[..store.dram_evictor.evict_tail(all).await];
-        let (mut hold, mut best, mut reported) = (None, 0, (0, 0));
+        let mut hold = None;
+        let mut best = 0;
+        let mut reported = (0, 0);
         loop {
             let stop = self.read_all(digests, &mut reported).await;
             let loaded = self.count(digests).await;
@@ -74,7 +77,8 @@ impl DramLoad<'_> {
     /// Reads the blocks that are not in DRAM, up to the first one that finds no room. `reported`: the blocks and bytes of the
     /// last progress report.
     async fn read_all(&self, digests: &[Digest], reported: &mut (u64, u64)) -> Option<Stop> {
-        let (store, caller) = (self.blocks, self.call.caller);
+        let store = self.blocks;
+        let caller = self.call.caller;
         let largest =
             digests.first().map_or(1, |d| store.inventory.located(d).iter().map(|part| u64::from(part.len)).sum());
         let at_a_time = (MAX_READ_BYTES / largest.max(1)).clamp(2, MAX_READS as u64) as usize;
@@ -82,7 +86,8 @@ impl DramLoad<'_> {
             stream::iter(0..digests.len()).map(|i| self.read_block(caller, &digests[i])).buffered(at_a_time);
         let mut report = tokio::time::interval(PROGRESS_EVERY);
         report.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let (mut index, mut bytes) = (0, 0);
+        let mut index = 0;
+        let mut bytes = 0;
         loop {
             tokio::select! {
                 biased;
@@ -108,7 +113,8 @@ impl DramLoad<'_> {
 
     /// Loads all parts of a block into DRAM, and returns their bytes. The status `Throttled` means that it is worth another try.
     async fn read_block(&self, caller: Caller, digest: &Digest) -> Result<u64, (PartStatus, MissReason)> {
-        let (store, mut bytes) = (self.blocks, 0);
+        let store = self.blocks;
+        let mut bytes = 0;
         for found in store.inventory.located(digest) {
             if found.slot.is_none() {
                 match store.promoter.read_up(caller, &found, None).await {
@@ -161,6 +167,7 @@ pub(crate) fn missing_runs(blocks: &BlockStore, digests: &[Digest]) -> Vec<v1::M
 }
 
 pub(crate) fn missing_run(first_block: u64, count: u64, reason: MissReason) -> Option<v1::MissingRun> {
-    let (why, reason) = (sentence(reason).to_owned(), convert::reason_to_proto(reason));
+    let why = sentence(reason).to_owned();
+    let reason = convert::reason_to_proto(reason);
     (count > 0).then_some(v1::MissingRun { first_block, count, reason, why })
 }

@@ -62,7 +62,10 @@ impl RemoteTier {
 
     /// Copies the blocks of a prefix that only other nodes have.
     async fn load_from_holder(&self, call: ReadCall<'_>, wanted: WantedSession<'_>) -> Result<()> {
-        let (blocks, caller, info, lookup) = (Arc::clone(&self.blocks), call.caller, call.context.info, wanted.lookup);
+        let blocks = Arc::clone(&self.blocks);
+        let caller = call.caller;
+        let info = call.context.info;
+        let lookup = wanted.lookup;
         let own = Lookup { lease: None, statuses: false, promote: false, ..lookup.clone() };
         let looking = tokio::task::spawn_blocking(move || blocks.lookup(caller, &info, &own));
         let found = looking.await.map_err(|_| cut_short())??;
@@ -126,8 +129,9 @@ impl SlowTier for RemoteTier {
             self.counters.remote_lookups.one();
             let prefix = self.search(call, lookup, found).run().await;
             self.counters.late_remote_lookups.add(u64::from(prefix.reason == Some(MissReason::Late)));
-            let (blocks, bytes, reason) =
-                (prefix.blocks as u32 - found.outcome.prefix_blocks, prefix.bytes, prefix.reason);
+            let blocks = prefix.blocks as u32 - found.outcome.prefix_blocks;
+            let bytes = prefix.bytes;
+            let reason = prefix.reason;
             if blocks == 0 {
                 found.outcome.reason = reason;
                 return None;
@@ -145,7 +149,8 @@ impl SlowTier for RemoteTier {
 
     fn plan(&self, call: ReadCall<'_>, wanted: WantedParts<'_>, missing: &[Digest]) -> Option<Box<dyn PartSource>> {
         let holders = Some(self.remote.holders_of(call.caller, wanted.lease, missing)).filter(|all| !all.is_empty())?;
-        let (blocks, remote) = (Arc::clone(&self.blocks), Arc::clone(&self.remote));
+        let blocks = Arc::clone(&self.blocks);
+        let remote = Arc::clone(&self.remote);
         let relays = remote.relays(call.caller, wanted.lease, &call.context.request_id);
         let get = RemoteGet {
             remote,

@@ -69,7 +69,8 @@ impl FurtherBlocks {
         if self.blocks == 0 {
             return;
         }
-        let (outcome, layout) = (&mut found.outcome, &found.namespace.layout);
+        let outcome = &mut found.outcome;
+        let layout = &found.namespace.layout;
         (outcome.prefix_blocks, outcome.reason) = (outcome.prefix_blocks + self.blocks, self.reason);
         let end = (outcome.prefix_blocks as usize).min(outcome.statuses.len());
         outcome.statuses[..end].fill(PartStatus::Hit.code());

@@ -93,13 +93,17 @@ impl Erasures {
     }
 
     async fn create(&self, tenant: TenantId, handle: Handle, deleted: u64, blocks: &[Digest]) -> Result<()> {
-        let (Handle { namespace, weights_version }, uid) = (handle, rand::random::<u64>().max(1));
+        let Handle { namespace, weights_version } = handle;
+        let uid = rand::random::<u64>().max(1);
         let name = SessionName { namespace, id: SessionId::internal(&format!("{PREFIX}{deleted} {uid}")) };
         let declared = Declared { ttl_ms: MAX_WAIT_MS, ..Declared::default() };
         let open = SessionCommand::Open { name: name.clone(), tenant, weights_version, uid, declared, from: None };
         self.group.change(&open).await?;
         for (from_block, digests) in (0..).step_by(COMMAND_BLOCKS).zip(blocks.chunks(COMMAND_BLOCKS)) {
-            let (name, digests, text, acks) = (name.clone(), digests.to_vec(), None, Vec::new());
+            let name = name.clone();
+            let digests = digests.to_vec();
+            let text = None;
+            let acks = Vec::new();
             let append = SessionCommand::Append { name, uid, weights_version, from_block, digests, text, acks };
             self.group.change(&append).await?;
         }
@@ -108,7 +112,8 @@ impl Erasures {
 
     /// Returns the erasures whose sessions are gone, in the state of this node.
     pub(super) fn due(&self) -> NamedSessions {
-        let (first, mut due) = (SessionId::internal(PREFIX), Vec::new());
+        let first = SessionId::internal(PREFIX);
+        let mut due = Vec::new();
         for namespace in self.blocks.views.all() {
             let table = self.group.stored();
             let from = table.from(SessionTable::first_name(namespace.id, first.as_str()));
@@ -143,7 +148,8 @@ impl Erasures {
 
     /// Returns the next erasures, and the blocks to remove. Blocks.
     fn find_garbage(&self) -> (NamedSessions, Vec<Digest>) {
-        let (mut erasures, mut found) = (self.due(), self.cached_token_blocks());
+        let mut erasures = self.due();
+        let mut found = self.cached_token_blocks();
         let own = self.group.member().to_string();
         erasures.sort_by_cached_key(|(_, erasure)| signatures(erasure).contains(&own));
         erasures.retain(|(_, erasure)| {
@@ -176,7 +182,8 @@ impl Erasures {
 
     /// Returns the token ids that this node has copied from others. Those that an append hands over expire by themselves.
     fn cached_token_blocks(&self) -> HashSet<Digest> {
-        let (blocks, mut found) = (&self.blocks, HashSet::new());
+        let blocks = &self.blocks;
+        let mut found = HashSet::new();
         let has_copies = |handle: &Handle| {
             let usage = blocks.inventory.usage(*handle);
             blocks.views.is_system(handle.namespace) && usage.blocks > usage.durable_parts
@@ -203,7 +210,8 @@ impl Erasures {
     /// Of two members that sign at the same time, one loses its signature, and repeats it in its next garbage collection.
     async fn sign(&self, name: &SessionName, members: &Members) -> Result<()> {
         let Some(erasure) = self.group.stored().get(name).cloned() else { return Ok(()) };
-        let (name, mut signed) = (name.clone(), signatures(&erasure));
+        let name = name.clone();
+        let mut signed = signatures(&erasure);
         if members.0.len() == 1 {
             return self.group.change(&SessionCommand::Delete { name }).await.map(drop);
         }

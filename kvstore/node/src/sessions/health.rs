@@ -244,7 +244,8 @@ impl SessionChecks {
         let copies = match &*slow {
             Some((until, copies)) if may_reuse && began < *until => copies.clone(),
             _ => {
-                let (copies, time) = (self.count().await, began.elapsed());
+                let copies = self.count().await;
+                let time = began.elapsed();
                 let is_slow = self.group.usage().0 > MANY_SESSIONS;
                 *slow = is_slow.then(|| (began + time * REUSE_FACTOR, copies.clone()));
                 copies
@@ -267,7 +268,8 @@ impl SessionChecks {
 
     /// Number of sessions that no other member than this one may have completely.
     pub(crate) fn only_copies(&self, holder: MemberId) -> u64 {
-        let (members, sessions) = (self.replicas.members(), self.group.stored().of_replica(holder));
+        let members = self.replicas.members();
+        let sessions = self.group.stored().of_replica(holder);
         let is_only = |session: &Session| possible_holders(session, &members) == [holder];
         sessions.iter().filter(|(name, session)| self.has_promise(name, session) && is_only(session)).count() as u64
     }
@@ -281,7 +283,8 @@ impl SessionChecks {
     }
 
     fn shared_problems(&self, copies: &SessionCopies) -> Vec<v1::Problem> {
-        let (mut problems, members) = (Vec::new(), self.replicas.members());
+        let mut problems = Vec::new();
+        let members = self.replicas.members();
         if copies.lost > 0 {
             let from_archive = match self.has_archive {
                 true => "`kvkeep archive restore --all` repairs them from the archive, and ",

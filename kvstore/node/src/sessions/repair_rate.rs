@@ -37,7 +37,8 @@ mod tests {
 
     #[test]
     fn the_speed_of_a_repair_is_right_at_once_and_ends_with_it() {
-        let (mut rate, second) = (RepairRate::default(), Duration::from_secs(1));
+        let mut rate = RepairRate::default();
+        let second = Duration::from_secs(1);
         assert_eq!(rate.update(0, second), 0);
         assert_eq!(rate.update(1000, second), 1000);
         assert_eq!(rate.update(3000, second), 1100);

@@ -70,7 +70,8 @@ impl ComputeTimes {
                 () = self.changed.notified() => {}
                 () = blocks.stopping().cancelled() => return,
             }
-            let (times, views) = (Arc::clone(&self), Arc::clone(&blocks.views));
+            let times = Arc::clone(&self);
+            let views = Arc::clone(&blocks.views);
             let write = tokio::task::spawn_blocking(move || times.write(|id| views.any(id).is_some()));
             if let Err(error) = write.await.unwrap_or_else(|panic| Err(panic.into())) {
                 tracing::warn!(path = %self.path.display(), %error, "the times per token were not written");

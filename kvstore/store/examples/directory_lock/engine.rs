@@ -77,7 +77,8 @@ impl Engine {
     pub async fn put(&mut self, prompts: u64) -> Result<u64> {
         for prompt in self.prompts..self.prompts + prompts {
             let put = async |rank| {
-                let (keys, mut done) = (keys(prompt)?, 0);
+                let keys = keys(prompt)?;
+                let mut done = 0;
                 while done < keys.len() {
                     done += self.put_from(&keys, done, RankId(rank)).await?;
                 }
@@ -112,7 +113,8 @@ impl Engine {
             ttl: None,
         };
         let reserved = self.store.reserve(CALLER, put, tokio::time::Instant::now() + PATIENCE).await?;
-        let (mut upload, mut parts) = (self.store.writer(CALLER), Vec::new());
+        let mut upload = self.store.writer(CALLER);
+        let mut parts = Vec::new();
         for (answer, bytes) in reserved.answers.iter().zip(&self.memory) {
             let PartAnswer::Slot(id) = *answer else { panic!("a new part got no slot: {answer:?}") };
             upload.chunk(id, 0, &bytes.borrow())?;
@@ -127,7 +129,8 @@ impl Engine {
     }
 
     pub fn look_up(&self, digests: Vec<Digest>, leases: bool) -> Result<LookupResult> {
-        let (handle, lease) = (self.namespace.handle(), leases.then_some(PATIENCE));
+        let handle = self.namespace.handle();
+        let lease = leases.then_some(PATIENCE);
         let lookup =
             Lookup { request_id: RequestId::default(), handle, digests, lease, promote: false, statuses: false };
         self.store.lookup(CALLER, &RequestInfo::NONE, &lookup)
@@ -141,7 +144,8 @@ impl Engine {
 
     /// Leases, reads and releases prompts, counted back from the newest one. Returns the number of parts that were found.
     pub async fn get(&self, ages: impl Iterator<Item = u64>) -> Result<u64> {
-        let (handle, mut parts) = (self.namespace.handle(), 0);
+        let handle = self.namespace.handle();
+        let mut parts = 0;
         for age in ages {
             let keys = keys(self.prompts - 1 - age)?;
             let digests = self.store.digests(CALLER, handle, keys.iter().map(Key::as_bytes));
@@ -166,7 +170,8 @@ impl Engine {
 
     /// Promotes every part from NVMe, which needs the lock more often than a read straight into the engine's memory.
     async fn read(&self, reads: Vec<PartRead>) {
-        let (store, handle) = (&self.store, self.namespace.handle());
+        let store = &self.store;
+        let handle = self.namespace.handle();
         let (_, all_in_dram, in_dram) = &store.sizes(&reads);
         let copies = reads.into_iter().zip(&self.memory).map(|(read, memory)| async move {
             if !all_in_dram {

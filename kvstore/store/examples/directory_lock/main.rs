@@ -49,14 +49,19 @@ enum Work {
 }
 
 async fn measure(store: &BlockStore, name: String, mut round: impl AsyncFnMut() -> Outcome<Work>) -> Outcome<Value> {
-    let (mut samples, mut lines) = (Vec::new(), BTreeMap::<_, f64>::new());
+    let mut samples = Vec::new();
+    let mut lines = BTreeMap::<_, f64>::new();
     for _ in 0..ROUNDS {
-        let (began, promoted) = (Instant::now(), store.counters.promoted_parts.get());
+        let began = Instant::now();
+        let promoted = store.counters.promoted_parts.get();
         store.directory().start_profile();
         let work = round().await?;
         let (Work::Parts(units) | Work::Lookups(units)) = work;
-        let (units, profile) = (units as f64, store.directory().take_profile());
-        let (mut seconds, mut shared, mut timers) = (0.0, 0.0, 0.0);
+        let units = units as f64;
+        let profile = store.directory().take_profile();
+        let mut seconds = 0.0;
+        let mut shared = 0.0;
+        let mut timers = 0.0;
         for (Holder { line, is_shared }, (_, held)) in profile {
             if TIMERS.iter().any(|file| line.file().ends_with(file)) {
                 timers += held.div_duration_f64(began.elapsed());
@@ -65,7 +70,8 @@ async fn measure(store: &BlockStore, name: String, mut round: impl AsyncFnMut() 
                 *lines.entry(line.to_string()).or_default() += held.as_nanos() as f64 / units / ROUNDS as f64;
             }
         }
-        let (per_second, gb) = ((1.0 - timers) / (seconds + shared / SHARERS), f64::from(PART_BYTES) / 1e9);
+        let per_second = (1.0 - timers) / (seconds + shared / SHARERS);
+        let gb = f64::from(PART_BYTES) / 1e9;
         samples.push(match work {
             Work::Parts(_) => BTreeMap::from([
                 ("held_ns_per_part", seconds * 1e9),
@@ -92,7 +98,9 @@ async fn measure(store: &BlockStore, name: String, mut round: impl AsyncFnMut() 
 }
 
 async fn measure_loads(engine: &mut Engine, ranks: &str, first_entry: u32) -> Outcome<Vec<Value>> {
-    let (store, mut rng, mut cases) = (&*engine.store.clone(), StdRng::seed_from_u64(1), Vec::new());
+    let store = &*engine.store.clone();
+    let mut rng = StdRng::seed_from_u64(1);
+    let mut cases = Vec::new();
     let [in_dram, on_nvme, per_round] = [DRAM_PARTS, NVME_PARTS, ROUND_PARTS].map(|n| n / engine.prompt_parts());
     engine.put(on_nvme).await?;
     store::fold(store, first_entry);

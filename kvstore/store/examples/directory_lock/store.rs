@@ -84,7 +84,8 @@ pub fn ballast_prefix(namespace: &NamespaceRecord, number: u32) -> Vec<Digest> {
 /// Fills the directory with folded blocks, ghosts and blocks in DRAM. They have no bytes, and are durable so that no eviction reaches
 /// them. Returns a number below which all entries are theirs.
 pub fn add_ballast(store: &BlockStore, namespaces: &[&NamespaceRecord]) -> Result<u32> {
-    let (slot, place) = (SlotRef::from_raw(1).expect("not 0"), NvmePlace::from_raw(1).expect("not 0"));
+    let slot = SlotRef::from_raw(1).expect("not 0");
+    let place = NvmePlace::from_raw(1).expect("not 0");
     let prefixes =
         |namespace: &NamespaceRecord| BALLAST_PARTS / LOOKUP_KEYS / u32::from(namespace.layout.groups[0].ranks);
     for namespace in namespaces {
@@ -108,7 +109,9 @@ pub fn add_ballast(store: &BlockStore, namespaces: &[&NamespaceRecord]) -> Resul
 }
 
 fn add_prefix(store: &BlockStore, namespace: &NamespaceRecord, number: u32, at: Placed) -> Result<Vec<PartId>> {
-    let (digests, mut directory, mut parts) = (ballast_prefix(namespace, number), store.directory(), Vec::new());
+    let digests = ballast_prefix(namespace, number);
+    let mut directory = store.directory();
+    let mut parts = Vec::new();
     let mut meta = PartMeta {
         id: PartId { digest: digests[0], group: GroupId(0), rank: RankId(0) },
         tenant: namespace.tenant,
@@ -136,7 +139,8 @@ fn add_prefix(store: &BlockStore, namespace: &NamespaceRecord, number: u32, at: 
 
 /// Folds the blocks that are only on NVMe. In a large tier they would stay long enough for the store to do so.
 pub fn fold(store: &BlockStore, first_entry: u32) {
-    let (mut cursor, now) = (Some(first_entry), store.clock.policy());
+    let mut cursor = Some(first_entry);
+    let now = store.clock.policy();
     while let Some(at) = cursor {
         cursor = store.directory().fold(at, SLICE_KEYS as u32, now);
     }

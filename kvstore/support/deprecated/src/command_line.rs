@@ -13,7 +13,8 @@ use crate::{FLAGS, Flag, Replacement, SUBCOMMANDS, VARIABLES, conflict, warning}
 
 /// Does what [`Parser::parse`] does, and also accepts the old names of `program`, with a warning on standard error.
 pub fn parse<P: Parser>(program: &str) -> P {
-    let (mut command, mut warnings) = (P::command(), BTreeSet::new());
+    let mut command = P::command();
+    let mut warnings = BTreeSet::new();
     use_old_variables(&mut command, &mut warnings);
     let translated = translate(program, &command, std::env::args_os().collect(), &mut warnings);
     let arguments = translated.unwrap_or_else(|message| exit(&command.error(ErrorKind::ArgumentConflict, message)));
@@ -55,8 +56,10 @@ fn translate(
     warnings: &mut BTreeSet<String>,
 ) -> Result<Vec<OsString>, String> {
     let names: Vec<String> = given.iter().map(|argument| split(argument).0).collect();
-    let (mut commands, mut path) = (vec![root], program.to_owned());
-    let (mut current, mut replaced) = (Vec::new(), Vec::new());
+    let mut commands = vec![root];
+    let mut path = program.to_owned();
+    let mut current = Vec::new();
+    let mut replaced = Vec::new();
     let mut given = given.into_iter();
     let mut arguments = Vec::from_iter(given.next());
     while let Some(argument) = given.next() {

@@ -21,7 +21,9 @@ pub fn assert_help(mut program: Command) {
     let parser = program.clone();
     program = program.disable_help_subcommand(true).term_width(WIDTH);
     program.build();
-    let (mut commands, mut parsed, mut faults) = (vec![program], 0, Vec::new());
+    let mut commands = vec![program];
+    let mut parsed = 0;
+    let mut faults = Vec::new();
     while let Some(mut command) = commands.pop() {
         commands.extend(command.get_subcommands().cloned());
         let help = format!("{}{}", command.render_help(), command.render_long_help());

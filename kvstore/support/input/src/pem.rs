@@ -41,7 +41,8 @@ fn sections(bytes: &[u8], labels: &[&str], converter: &str) -> io::Result<String
     let text = String::from_utf8_lossy(&bytes).replace("\r\n", "\n");
     // `cat` joins two files on one line if the first has no line end.
     let text = text.replace("----------BEGIN ", "-----\n-----BEGIN ");
-    let (mut clean, mut open) = (String::new(), None);
+    let mut clean = String::new();
+    let mut open = None;
     for (number, line) in (1usize..).zip(text.split(['\n', '\r']).map(trim)) {
         match open {
             None => {

@@ -24,7 +24,8 @@ const FACTORS: [i64; 2] = [power_of_x(8 * STEP_BYTES + 32), power_of_x(8 * STEP_
 
 /// x^n modulo the polynomial of CRC-32, in the reversed order of bits that the multiplication needs.
 pub(crate) const fn power_of_x(n: usize) -> i64 {
-    let (mut power, mut done) = (1_u32 << 31, 0);
+    let mut power = 1_u32 << 31;
+    let mut done = 0;
     while done < n {
         power = (power >> 1) ^ if power & 1 == 1 { 0xedb8_8320 } else { 0 };
         done += 1;

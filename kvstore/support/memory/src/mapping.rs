@@ -50,7 +50,8 @@ impl SharedMapping {
     /// Those of `mmap`.
     pub fn new(file: BorrowedFd<'_>, offset: u64, len: usize, is_writable: bool) -> io::Result<Self> {
         let skipped = offset as usize % page_size() / OFFSET_UNIT_BYTES * OFFSET_UNIT_BYTES;
-        let (offset, len) = (offset - skipped as u64, len.saturating_add(skipped));
+        let offset = offset - skipped as u64;
+        let len = len.saturating_add(skipped);
         let access = if is_writable { ProtFlags::READ | ProtFlags::WRITE } else { ProtFlags::READ };
         // Without MAP_FIXED, the address is a wish. The kernel chooses another one if a thread has taken it meanwhile.
         let wish = aligned_address(offset, len).unwrap_or(null_mut());
@@ -82,7 +83,8 @@ impl SharedMapping {
     pub fn populate(&self) -> io::Result<()> {
         let advice = if self.is_writable { Advice::LinuxPopulateWrite } else { Advice::LinuxPopulateRead };
         for at in (0..self.len).step_by(POPULATE_STEP_BYTES) {
-            let (start, len) = (self.base.as_ptr().wrapping_add(at), POPULATE_STEP_BYTES.min(self.len - at));
+            let start = self.base.as_ptr().wrapping_add(at);
+            let len = POPULATE_STEP_BYTES.min(self.len - at);
             // SAFETY: the range is inside of the mapping, and the advice does not change its content.
             retry_on_intr(|| unsafe { mm::madvise(start.cast(), len, advice) })?;
         }
@@ -101,7 +103,8 @@ impl SharedMapping {
         // SAFETY: the advice covers the mapping, and does not change its content. Older kernels can still follow it.
         let _ = unsafe { mm::madvise(self.base.as_ptr().cast(), self.len, Advice::LinuxHugepage) };
         let huge = huge_page_bytes();
-        let (whole, step) = (self.len / huge * huge, COLLAPSE_STEP_BYTES.max(huge));
+        let whole = self.len / huge * huge;
+        let step = COLLAPSE_STEP_BYTES.max(huge);
         for at in (0..whole).step_by(step) {
             pause();
             let len = step.min(whole - at);

@@ -54,10 +54,12 @@ impl SummingLoop {
     /// As [`copy_cold_raw`], and the loop is available.
     unsafe fn copy(self, access: Access, to: *mut u8, from: *const u8, len: usize, sums: &mut RunningSums) {
         // The checksums of the chunks that were copied ahead.
-        let (mut ahead, mut next) = ([0; RANGES], RANGES);
+        let mut ahead = [0; RANGES];
+        let mut next = RANGES;
         let mut peaks = sums.peaks;
         sums.add_with(len, |range, crc| {
-            let (to, from) = (to.wrapping_add(range.start), from.wrapping_add(range.start));
+            let to = to.wrapping_add(range.start);
+            let from = from.wrapping_add(range.start);
             if next == RANGES {
                 let is_short = range.len() < SUM_CHUNK_BYTES || len - range.start < RANGES * SUM_CHUNK_BYTES;
                 if is_short || access != Access::SideBySide {
@@ -121,7 +123,8 @@ unsafe fn through_buffer(to: *mut u8, from: *const u8, len: usize, crc: u32, pea
     if len == 0 {
         return crc;
     }
-    let (mut buffer, mut hasher) = (AlignedBuffer([0; BUFFER_BYTES]), crc32fast::Hasher::new_with_initial(crc));
+    let mut buffer = AlignedBuffer([0; BUFFER_BYTES]);
+    let mut hasher = crc32fast::Hasher::new_with_initial(crc);
     for at in (0..len).step_by(BUFFER_BYTES) {
         let piece = &mut buffer.0[..BUFFER_BYTES.min(len - at)];
         // SAFETY: the piece is within `len`, and the buffer overlaps nothing.
@@ -165,7 +168,8 @@ mod tests {
         let pieces = [from.len(), 120, 4096, 4097, SUM_CHUNK_BYTES, 100_001, group - 1, group, 400_003];
         for (kind, access) in SummingLoop::available().flat_map(|kind| Access::ALL.map(|access| (kind, access))) {
             for (shift, piece) in [0, 1, 16, 32, 63].into_iter().flat_map(|shift| pieces.map(|piece| (shift, piece))) {
-                let (mut to, mut sums) = (vec![0_u8; from.len() + 192], RunningSums::default());
+                let mut to = vec![0_u8; from.len() + 192];
+                let mut sums = RunningSums::default();
                 let start = to.as_ptr().align_offset(64) + shift;
                 for (to, from) in to[start..][..from.len()].chunks_mut(piece).zip(from.chunks(piece)) {
                     // SAFETY: both slices have the same length.

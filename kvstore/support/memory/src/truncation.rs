@@ -85,7 +85,8 @@ extern "C" fn on_bus_error(_: c_int, info: *mut libc::siginfo_t, _: *mut c_void)
     // SAFETY: the kernel passes a valid `siginfo_t`.
     let address = unsafe { (*info).si_addr().addr() };
     for range in &RANGES {
-        let (start, len) = (range.start.load(SeqCst), range.len.load(SeqCst));
+        let start = range.start.load(SeqCst);
+        let len = range.len.load(SeqCst);
         if start == 0 || address.wrapping_sub(start) >= len || range.start.load(SeqCst) != start {
             continue;
         }

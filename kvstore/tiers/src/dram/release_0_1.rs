@@ -55,9 +55,11 @@ fn write_copy(shared: &ArenaShared, path: &Path, copy: &Path, header: &ArenaFile
     let mut memory = mapping.take(0, units).ok_or_else(|| io::Error::other("the file is too short"))?;
     let bytes = memory.bytes_mut();
     bytes[..HEADER_BYTES].copy_from_slice(&header.encode());
-    let (mut start, mut left_out) = (1, 0);
+    let mut start = 1;
+    let mut left_out = 0;
     for record in 0..MAX_EXTENTS {
-        let (at, mut stored) = (HEADER_BYTES + record * RECORD_BYTES, [0; RECORD_BYTES]);
+        let at = HEADER_BYTES + record * RECORD_BYTES;
+        let mut stored = [0; RECORD_BYTES];
         old.read_exact_at(&mut stored, at as u64)?;
         // The check is for a larger table, for which the end of the file may have no space.
         let Some(old_shape) = ExtentShape::decode(&stored, header.nonce, record, 2 * units) else { continue };

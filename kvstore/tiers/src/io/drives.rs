@@ -146,7 +146,8 @@ impl Disk for DriveSet {
 
     /// Also fails if two drives have a file of the same name.
     fn list(&self) -> Result<Vec<(String, u64)>> {
-        let (mut all, mut names) = (Vec::new(), HashMap::new());
+        let mut all = Vec::new();
+        let mut names = HashMap::new();
         for (n, (drive, _)) in self.drives.iter().enumerate() {
             for (name, bytes) in drive.disk.list()? {
                 if let Some(other) = names.insert(name.clone(), n).filter(|_| name.starts_with("segment-")) {
@@ -178,7 +179,8 @@ impl Disk for DriveSet {
         if self.count() == 1 {
             return submitted;
         }
-        let (health, folder) = (Arc::clone(health), (kind != IoKind::Read).then(|| drive.folder.clone()));
+        let health = Arc::clone(health);
+        let folder = (kind != IoKind::Read).then(|| drive.folder.clone());
         Box::pin(async move {
             let (bufs, result) = submitted.await;
             match (&result, folder) {

@@ -72,7 +72,8 @@ impl<'a> RecordBatch<'a> {
 
     /// Calls `deliver` with the index and the verified bytes of each part that has arrived and is the `expected` one.
     pub fn decode(self, expected: impl Fn(usize) -> ExpectedPart, mut deliver: impl FnMut(usize, &PartMeta, &[u8])) {
-        let (mut decoded, mut decrypted) = (Vec::new(), Vec::new());
+        let mut decoded = Vec::new();
+        let mut decrypted = Vec::new();
         let bytes_from = |record: &BatchedRecord| {
             let (buffer, arrived) = &self.reads[record.read];
             buffer.as_slice().get(record.start..*arrived)

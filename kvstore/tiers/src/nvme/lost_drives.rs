@@ -31,7 +31,8 @@ impl NvmeStore {
     /// Probes the drives on which a read has failed since the last call, and returns the segments of those that are lost. The index
     /// keeps their entries, so a drive that works again after a restart has its parts. A store with one drive never loses it.
     pub async fn find_lost_segments(&self) -> Option<LostSegments> {
-        let (disk, mut lost) = (&self.shared.disk, BTreeSet::new());
+        let disk = &self.shared.disk;
+        let mut lost = BTreeSet::new();
         for drive in (0..disk.count()).filter(|drive| disk.take_failed_read(*drive)) {
             let is_here = |(_, file): &(SegmentNo, DiskFileId)| usize::from(file.drive) == drive;
             let files = Vec::from_iter(self.shared.space.lock().files.clone().into_iter().filter(is_here));

@@ -36,7 +36,8 @@ impl SavedSpace {
         let shared = &store.shared;
         // The stamp comes first, so that any later change of the index outdates it.
         let mut out = stamp(&shared.index).ok()??;
-        let (usage, space) = (store.usage(), shared.space.lock());
+        let usage = store.usage();
+        let space = shared.space.lock();
         let is_settled = usage.leaving_bytes == 0 && usage.used_bytes == usage.payload_bytes + usage.overhead_bytes;
         if !shared.puts.is_closed() || usage.poisoned || usage.failed_drives > 0 || !is_settled {
             return None;
@@ -64,10 +65,12 @@ impl SavedSpace {
                 *number = rest.try_get_u64_le().ok()?;
             }
         }
-        let (mut sizes, mut segments) = (Vec::new(), Vec::new());
+        let mut sizes = Vec::new();
+        let mut segments = Vec::new();
         while !rest.is_empty() {
             sizes.push((SegmentNo(rest.try_get_u16_le().ok()?), rest.try_get_u32_le().ok()?));
-            let (group, runs) = (rest.try_get_u8().ok()?, rest.try_get_u32_le().ok()?);
+            let group = rest.try_get_u8().ok()?;
+            let runs = rest.try_get_u32_le().ok()?;
             let run = |_| Some((rest.try_get_u32_le().ok()?, rest.try_get_u32_le().ok()?));
             segments.push((usize::from(group), (0..runs).map(run).collect::<Option<Vec<_>>>()?));
         }

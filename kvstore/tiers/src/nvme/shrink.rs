@@ -53,7 +53,8 @@ impl NvmeStore {
     /// # Errors
     /// `Config` if the durable parts do not fit; nothing has changed then. `Io` if the device or the index failed.
     pub fn shrink(self) -> Result<ShrinkReport> {
-        let (index, capacity) = (&self.shared.index, self.shared.config.capacity_bytes);
+        let index = &self.shared.index;
+        let capacity = self.shared.config.capacity_bytes;
         let (map, quarantined) = self.map()?;
         let Some(plan) = map.plan(capacity) else {
             let message = "the durable blocks and token ids do not fit into nvme.bytes: set it to at least `smallest`. To go \
@@ -99,7 +100,9 @@ impl NvmeStore {
 
     /// Makes the change that `change` returns for each part, and syncs the index. Returns the number of changes.
     fn rewrite_index(&self, change: impl Fn(IndexEntry) -> Option<IndexChange>) -> Result<u64> {
-        let (index, mut changes, mut next) = (&self.shared.index, 0, Some(Vec::new()));
+        let index = &self.shared.index;
+        let mut changes = 0;
+        let mut next = Some(Vec::new());
         while let Some(from) = next.take() {
             let mut batch = Vec::new();
             index.scan_parts(&from, &mut |entry| {
@@ -142,7 +145,8 @@ impl NvmeStore {
         let shared = &self.shared;
         let mut pages = IoBuf::alloc(planned.to.bytes() as usize);
         for (from, to) in planned.parts() {
-            let (skipped, bytes) = (from.offset() as usize % PAGE_BYTES, from.bytes() as usize);
+            let skipped = from.offset() as usize % PAGE_BYTES;
+            let bytes = from.bytes() as usize;
             let buffer = IoBuf::alloc((skipped + bytes).next_multiple_of(PAGE_BYTES));
             let (buffer, read) =
                 shared.disk.read(shared.file(from.segment)?, from.offset() - skipped as u64, buffer).await;

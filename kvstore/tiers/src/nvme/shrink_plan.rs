@@ -133,11 +133,13 @@ impl DeviceMap {
         let mut leaving: Vec<_> = leaving.collect();
         // Large parts choose first. Parts of a similar size keep their order, so the blocks of a prefix stay together.
         leaving.sort_by_key(|(extent, _)| Reverse(extent.units.ilog2()));
-        let (mut leaving, mut moves) = (leaving.into_iter().peekable(), Vec::new());
+        let mut leaving = leaving.into_iter().peekable();
+        let mut moves = Vec::new();
         while let Some((first, _)) = leaving.next() {
             let gap @ (room, segment, unit) = *gaps.range((first.units, SegmentNo(0), 0)..).next()?;
             gaps.remove(&gap);
-            let (mut from, mut units) = (vec![*first], first.units);
+            let mut from = vec![*first];
+            let mut units = first.units;
             while let Some((next, _)) = leaving.next_if(|(next, occupant)| {
                 *occupant == Occupant::DurableRecord && units + next.units <= room.min(MAX_MOVE_UNITS)
             }) {

@@ -16,7 +16,9 @@ const SMALL: u64 = 9 * SEGMENT_BYTES + SEGMENT_BYTES / 2;
 
 /// Fills a device with packs, compressed records and parts with whole pages. About a fifth of them are durable.
 async fn filled(seed: u64) -> (Rig, Vec<Block>) {
-    let (mut rig, mut dice, mut blocks) = (Rig::new(SEGMENTS, seed), Dice::new(seed), Vec::new());
+    let mut rig = Rig::new(SEGMENTS, seed);
+    let mut dice = Dice::new(seed);
+    let mut blocks = Vec::new();
     let store = rig.open();
     while store.usage().used_bytes < SEGMENTS * SEGMENT_BYTES * 3 / 4 {
         let numbers = blocks.len() as u32..blocks.len() as u32 + 6;
@@ -42,9 +44,11 @@ fn file_bytes(rig: &Rig) -> u64 {
 
 /// Reads every part of the index, which must have all durable ones. Returns the number of cached parts.
 async fn read_all(rig: &Rig, blocks: &[Block]) -> usize {
-    let (store, mut cached) = (rig.open(), 0);
+    let store = rig.open();
+    let mut cached = 0;
     for block in blocks {
-        let (entry, is_cached) = (block.entry(&store), block.meta.durability == Durability::Cached);
+        let entry = block.entry(&store);
+        let is_cached = block.meta.durability == Durability::Cached;
         assert!(entry.is_some() || is_cached, "the durable part {} is lost", block.meta.index);
         if let Some(entry) = entry {
             block.must_read(&store, entry.place).await;
@@ -84,7 +88,8 @@ async fn a_crash_or_power_cut_at_any_step_of_a_shrink_loses_no_durable_part() {
 #[tokio::test]
 async fn a_shrink_overwrites_nothing_before_the_index_is_synced() {
     let (mut rig, blocks) = filled(5).await;
-    let (store, writes) = (rig.open(), rig.disk.counts().writes);
+    let store = rig.open();
+    let writes = rig.disk.counts().writes;
     rig.index.fail_next(StoreFault::Sync);
     assert_eq!(store.shrink().unwrap_err().kind(), ErrorKind::Io);
     assert_eq!(rig.disk.counts().writes, writes);
@@ -102,7 +107,8 @@ fn smallest(error: &Error) -> u64 {
 async fn a_refused_shrink_changes_nothing_and_names_a_capacity_that_works() {
     for seed in seeds(10..20) {
         let (mut rig, blocks) = filled(seed).await;
-        let (cached, bytes) = (read_all(&rig, &blocks).await, file_bytes(&rig));
+        let cached = read_all(&rig, &blocks).await;
+        let bytes = file_bytes(&rig);
         rig.config.capacity_bytes = SEGMENT_BYTES;
         let refused = rig.open().shrink().unwrap_err();
         assert_eq!(refused.kind(), ErrorKind::Config);

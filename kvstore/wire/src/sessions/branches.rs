@@ -91,7 +91,8 @@ impl BranchList {
             kept.extend(tokens.map(|ids| Transcript { info: info.clone(), ids }));
         }
         let may_delete = |branch: &Transcript| branch.info.pinned.is_none() && !self.is_pending(&branch.info);
-        let (mut duplicates, mut dropped) = (Vec::new(), Vec::new());
+        let mut duplicates = Vec::new();
+        let mut dropped = Vec::new();
         for at in (0..kept.len()).rev() {
             let branch = &kept[at];
             // Of two equal branches, all clients keep the newer one. So they never delete both.

@@ -123,7 +123,8 @@ fn next_step(pane: &mut Pane, of: &Value) {
 }
 
 fn benefit(pane: &mut Pane, shown: &Value) {
-    let (totals, history) = (&shown["totals"], &shown["history"]);
+    let totals = &shown["totals"];
+    let history = &shown["history"];
     pane.heading("Does it help?");
     let loaded = HumanCount(totals["loaded_tokens"].as_u64().unwrap_or_default());
     pane.text(&format!("{loaded} tokens did not have to be computed"), STRONG);
@@ -289,8 +290,8 @@ mod tests {
         });
         let stored_sessions = json!({ "note": "the last line" });
         let state = LiveState { shown, stored_sessions, ..LiveState::default() };
-        let (mut terminal, mut dashboard) =
-            (Terminal::new(TestBackend::new(columns, lines)).unwrap(), Dashboard::default());
+        let mut terminal = Terminal::new(TestBackend::new(columns, lines)).unwrap();
+        let mut dashboard = Dashboard::default();
         for key in keys.iter().chain(&[KeyCode::Null]) {
             terminal.draw(|frame| dashboard.draw(&state, frame)).unwrap();
             dashboard.press(*key);

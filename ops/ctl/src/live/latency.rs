@@ -37,7 +37,8 @@ fn combine(all: &mut [RequestDurations], others: &[RequestDurations], operation:
 /// Returns the microseconds within which a share of the requests ended, but at most the last bound. `None`: there was no request.
 pub fn percentile_us(durations: &RequestDurations, share: f64) -> Option<u64> {
     let all: u64 = durations.counts.iter().sum();
-    let (mut left, mut lower) = ((all > 0).then_some(all as f64 * share)?, 0);
+    let mut left = (all > 0).then_some(all as f64 * share)?;
+    let mut lower = 0;
     for (count, upper) in durations.counts.iter().map(|count| *count as f64).zip(&durations.bounds_us) {
         if left <= count {
             return Some(lower + (upper.saturating_sub(lower) as f64 * left / count).round() as u64);

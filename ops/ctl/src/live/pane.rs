@@ -51,7 +51,8 @@ impl Pane {
 
     /// Adds a text, in as many lines as it needs.
     pub fn text(&mut self, text: &str, style: Style) {
-        let (text, top) = (Span::styled(printable(text), style), self.height());
+        let text = Span::styled(printable(text), style);
+        let top = self.height();
         // Ratatui does not tell how many lines it fills, so the unused ones are removed afterwards.
         let most = (2 * text.width() / usize::from(self.width().max(1)) + 1).min(MAX_TEXT_LINES);
         self.add(most as u16, Paragraph::new(text).wrap(Wrap { trim: true }));

@@ -31,7 +31,8 @@ impl TrafficInterval {
         let Some(before) = before.filter(|before| before.reply.server_epoch == now.reply.server_epoch) else {
             return gap;
         };
-        let ((looked_up, found), earlier) = (lookup_tokens(&now.reply), lookup_tokens(&before.reply));
+        let (looked_up, found) = lookup_tokens(&now.reply);
+        let earlier = lookup_tokens(&before.reply);
         Self {
             durations: latency::since(&now.reply.durations, &before.reply.durations),
             lookup_tokens: looked_up.saturating_sub(earlier.0),

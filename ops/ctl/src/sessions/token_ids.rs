@@ -32,7 +32,8 @@ pub async fn print(server: &Server, sessions: &Sessions, id: &str) -> Outcome {
         let message = "the session was changed while its token ids were read: repeat the command";
         return Err(Error::new(ErrorKind::Conflict, message).with("session_id", id).into());
     }
-    let (read, total) = (tokens.ids.len() as u64, tokens.total);
+    let read = tokens.ids.len() as u64;
+    let total = tokens.total;
     if server.out.json {
         let part = |part: &ContentPart| fields!(part => first_token, tokens, content_id: hex::encode(&part.content_id));
         let fields = json!({

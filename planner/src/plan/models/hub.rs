@@ -151,7 +151,8 @@ impl Hub {
 
 async fn get(url: Url, authorization: Option<HeaderValue>) -> anyhow::Result<Option<Vec<u8>>> {
     let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
-    let (hub, has_token) = (url.origin().ascii_serialization(), authorization.is_some());
+    let hub = url.origin().ascii_serialization();
+    let has_token = authorization.is_some();
     let is_config = Path::new(url.path()).ends_with(CONFIG_FILES[0]);
     let unreachable = |error: reqwest::Error| {
         let cause = match error.is_timeout() {

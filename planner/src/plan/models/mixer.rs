@@ -38,7 +38,8 @@ impl Mixer {
     /// # Errors
     /// A field is missing or wrong.
     pub fn of(config: &ModelConfig, index: usize, kind: LayerKind) -> anyhow::Result<Self> {
-        let (config, mut mixer) = (&config.of_layer(index, kind == LayerKind::Window), Self::default());
+        let config = &config.of_layer(index, kind == LayerKind::Window);
+        let mut mixer = Self::default();
         let window = if kind == LayerKind::Window { config.number("sliding_window")? } else { None };
         let reach = window.map_or(Reach::All, |tokens| Reach::Window(tokens as u32));
         match kind {
@@ -87,7 +88,8 @@ impl Mixer {
         // Inkling also keeps the inputs of four short convolutions, in heads whose size is a power of 2.
         if let Some(tokens) = config.number("sconv_kernel_size")? {
             let size = (2.0 * (key + config.required("hidden_size")? / kv_heads)).log2().ceil().exp2();
-            let (reach, bytes) = (Reach::Window(tokens as u32), 2.0 * kv_heads * size);
+            let reach = Reach::Window(tokens as u32);
+            let bytes = 2.0 * kv_heads * size;
             let heads = if config.family().starts_with("inkling2") { 1.0 } else { kv_heads };
             self.caches.push(LayerCache { reach, bytes, heads, ..Default::default() });
         }
@@ -96,9 +98,12 @@ impl Mixer {
 
     /// Multi-head latent attention.
     fn add_latent(&mut self, config: &ModelConfig, rank: f64, reach: Reach) -> anyhow::Result<()> {
-        let (heads, value) = (config.required("num_attention_heads")?, config.required("v_head_dim")?);
-        let (plain, rotary) = (config.required("qk_nope_head_dim")?, config.number("qk_rope_head_dim")?.unwrap_or(0.0));
-        let (queries, query_rank) = (heads * (plain + rotary), config.number("q_lora_rank")?);
+        let heads = config.required("num_attention_heads")?;
+        let value = config.required("v_head_dim")?;
+        let plain = config.required("qk_nope_head_dim")?;
+        let rotary = config.number("qk_rope_head_dim")?.unwrap_or(0.0);
+        let queries = heads * (plain + rotary);
+        let query_rank = config.number("q_lora_rank")?;
         // The kernels of sparse attention never quantize the rotary values.
         let (values, bytes) = match config.get("index_head_dim") {
             None => (rank + rotary, 0.0),
@@ -142,7 +147,8 @@ impl Mixer {
 
     /// DeepSeek V4 has a short window, and one record in FP8 for every `ratio` tokens.
     fn add_compressed(&mut self, config: &ModelConfig, index: usize) -> anyhow::Result<()> {
-        let (size, index_size) = (config.required("head_dim")?, config.required("index_head_dim")?);
+        let size = config.required("head_dim")?;
+        let index_size = config.required("index_head_dim")?;
         let queries = config.required("num_attention_heads")? * size;
         let by_type = || config.get("compress_rates")?[config.item("layer_types", index)].as_u64()?.try_into().ok();
         let ratio: u32 = config.item("compress_ratios", index).parse().ok().or_else(by_type).unwrap_or(0);
@@ -166,7 +172,8 @@ impl Mixer {
             self.caches.push(LayerCache { bytes: bytes / f64::from(ratio), block: 256.0, ..LayerCache::default() });
             self.operations = operations / f64::from(ratio);
         }
-        let (query_rank, output_rank) = (config.required("q_lora_rank")?, config.required("o_lora_rank")?);
+        let query_rank = config.required("q_lora_rank")?;
+        let output_rank = config.required("o_lora_rank")?;
         self.projections = query_rank + size + config.required("o_groups")? * output_rank;
         self.inner_parameters = queries * (query_rank + output_rank);
         self.shape = format!("{size} values for several tokens");
@@ -176,7 +183,8 @@ impl Mixer {
     /// A state has the last inputs of a convolution and, except in LFM2, a matrix for each head.
     fn add_recurrence(&mut self, config: &ModelConfig) -> anyhow::Result<()> {
         let product = |a, b| anyhow::Ok(config.number(a)?.zip(config.number(b)?).map(|(a, b)| a * b));
-        let (hidden, inputs) = (config.required("hidden_size")?, config.number("conv_kernel")?.unwrap_or(4.0) - 1.0);
+        let hidden = config.required("hidden_size")?;
+        let inputs = config.number("conv_kernel")?.unwrap_or(4.0) - 1.0;
         let value_bytes = if config.text("mamba_ssm_dtype") == Some("float32") { 4.0 } else { 2.0 };
         let values = product("linear_num_value_heads", "linear_value_head_dim")?;
         let (bytes, projections) = if let Some(kernel) = config.number("conv_L_cache")? {

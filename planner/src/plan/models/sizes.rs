@@ -163,7 +163,8 @@ impl Parameters {
             self.layers += per_unit * dense()?;
             return Ok(());
         }
-        let (all, chosen) = (config.required("num_experts")?, config.required("num_experts_per_tok")?);
+        let all = config.required("num_experts")?;
+        let chosen = config.required("num_experts_per_tok")?;
         ensure!(chosen <= all, "{chosen} of {all} experts are chosen");
         let size = config.number("moe_intermediate_size")?.map_or_else(|| config.required("intermediate_size"), Ok)?;
         let shared = match config.number("shared_intermediate_size")? {
@@ -331,7 +332,8 @@ mod tests {
             ("deepseek-v3", deepseek(json!({}))),
             ("deepseek-v3.2", deepseek(json!({ "index_head_dim": 128, "index_n_heads": 64 }))),
         ] {
-            let (counted, table) = (values(&config), numbers(&super::super::table()[name]));
+            let counted = values(&config);
+            let table = numbers(&super::super::table()[name]);
             assert_eq!((counted[0], counted.len()), (table[0], table.len()), "{name}");
             for (value, expected) in counted.iter().zip(table) {
                 assert!((value - expected).abs() <= 0.04 * expected, "{name}: {value} is not {expected}");
@@ -478,7 +480,9 @@ mod tests {
         };
         let whole = values(&llama(json!({})));
         assert_eq!(with(block(Some(8), Some(5.25))), whole);
-        let (head, projection, network) = (4.0 * 128.0, 2.0 * 128.0 * 8192.0, 3.0 * 8192.0 * 28_672.0);
+        let head = 4.0 * 128.0;
+        let projection = 2.0 * 128.0 * 8192.0;
+        let network = 3.0 * 8192.0 * 28_672.0;
         for (first, bytes, parameters) in [
             (block(Some(16), Some(2.625)), 4.0 * head, 4.0 * projection + network / 2.0),
             (block(None, Some(5.25)), 8.0 * head, 72.0 * projection),

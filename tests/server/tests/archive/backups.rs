@@ -30,7 +30,8 @@ pub async fn put_back(node: &mut Node) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_session_of_a_backup_gets_its_newer_state_under_its_own_id() {
-    let (vault, call) = (Vault::new(), Call::default());
+    let vault = Vault::new();
+    let call = Call::default();
     let mut node = Node::start(vault.small_options());
     let ids = ["closed", "opened", "restored", "shortened", "diverged"];
     for (id, prefix) in ids.into_iter().zip(1..) {
@@ -191,11 +192,13 @@ async fn behind(vault: &Vault, ids: &[&str]) -> Node {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_call_reaches_a_session_of_a_backup_until_the_archive_answers() {
-    let (vault, call) = (Vault::new(), Call::default());
+    let vault = Vault::new();
+    let call = Call::default();
     let mut node = behind(&vault, &["a"]).await;
     vault.unmount();
     node.restart();
-    let (ns, sessions) = (engine(&node).await, engine(&node).await.sessions());
+    let ns = engine(&node).await;
+    let sessions = engine(&node).await.sessions();
     for result in [
         extend(&ns, "a", 9, 5..6).await,
         sessions.get("a", &call).await.map(drop),
@@ -215,7 +218,8 @@ async fn no_call_reaches_a_session_of_a_backup_until_the_archive_answers() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn changes_without_the_archive_never_replace_the_newer_copy() {
-    let (vault, call) = (Vault::new(), Call::default());
+    let vault = Vault::new();
+    let call = Call::default();
     let mut node = behind(&vault, &["busy", "same"]).await;
     let sections = std::mem::take(&mut node.options_mut().sections);
     node.restart();
@@ -309,7 +313,8 @@ async fn a_session_that_cannot_catch_up_is_reported_and_not_deleted() {
 #[tokio::test(flavor = "multi_thread")]
 async fn neither_an_expiry_nor_a_tombstone_in_the_backup_deletes_a_newer_copy() {
     const TTL: Duration = Duration::from_secs(6);
-    let (vault, call) = (Vault::new(), Call::default());
+    let vault = Vault::new();
+    let call = Call::default();
     vault.set_keys("a");
     let mut node = Node::start(Options { nvme_bytes: 64 << 20, ..vault.encrypted_options() });
     let with_ttl = |ttl| OpenSession { ttl: Some(ttl), ..durable() };
@@ -323,7 +328,8 @@ async fn neither_an_expiry_nor_a_tombstone_in_the_backup_deletes_a_newer_copy() 
     ns.sessions().open_private("private", &with_ttl(TTL), &call).await.unwrap();
     back_up(&mut node).await;
     vault.mount();
-    let (ns, long) = (engine(&node).await, with_ttl(TTL * 1000));
+    let ns = engine(&node).await;
+    let long = with_ttl(TTL * 1000);
     ns.sessions().open("expiring", &long, &call).await.unwrap();
     let (private, ..) = ns.sessions().open_private("private", &long, &call).await.unwrap();
     extend(&private, "private", 3, 0..4).await.unwrap();
@@ -387,7 +393,8 @@ async fn a_backup_from_before_a_rotation_names_its_key_and_both_ways_out_work() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_discarded_conversation_expires_with_its_session() {
-    let (vault, call) = (Vault::new(), Call::default());
+    let vault = Vault::new();
+    let call = Call::default();
     let mut node = Node::start(vault.small_options());
     let ns = engine(&node).await;
     session(&ns, "a", 1, 20).await;
@@ -401,7 +408,8 @@ async fn a_discarded_conversation_expires_with_its_session() {
     archived(&node).await;
     assert_eq!(copies(&node), ["a current 3"]);
 
-    let (ns, brief) = (engine(&node).await, OpenSession { ttl: Some(Duration::from_secs(1)), ..durable() });
+    let ns = engine(&node).await;
+    let brief = OpenSession { ttl: Some(Duration::from_secs(1)), ..durable() };
     ns.sessions().open("a", &brief, &call).await.unwrap();
     eventually(&node, "all objects are deleted", async || vault.files("sessions").is_empty()).await;
     assert_eq!(ns.sessions().open("a", &durable(), &call).await.unwrap().0.blocks, 0);
@@ -410,7 +418,8 @@ async fn a_discarded_conversation_expires_with_its_session() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs MinIO: make test-archive"]
 async fn a_session_that_is_behind_its_copy_does_not_open_while_the_archive_hangs() {
-    let (s3, call) = (S3Server::start(0), Call::default());
+    let s3 = S3Server::start(0);
+    let call = Call::default();
     let options = crate::s3::options_for(&s3);
     let sections = options.sections.replace("get_timeout_ms = 60000", "get_timeout_ms = 1000");
     let mut node = Node::start(Options { sections, nvme_bytes: 64 << 20, ..options });

@@ -21,7 +21,8 @@ fn set_mode(path: &Path, mode: u32) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_refused_object_or_key_affects_only_its_session_and_is_read_when_it_is_accessible_again() {
-    let (vault, call) = (Vault::new(), Call::default());
+    let vault = Vault::new();
+    let call = Call::default();
     vault.set_keys("a");
     let old = Node::start(vault.encrypted_options());
     let (private, ..) = engine(&old).await.sessions().open_private("private", &durable(), &call).await.unwrap();
@@ -133,7 +134,8 @@ async fn a_rotation_finishes_although_the_keys_take_longer_than_any_call() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_bad_name_or_an_unreadable_subfolder_affects_only_itself() {
-    let (vault, call) = (Vault::new(), Call::default());
+    let vault = Vault::new();
+    let call = Call::default();
     vault.set_keys("a");
     let old = Node::start(vault.encrypted_options());
     let ns = engine(&old).await;

@@ -13,7 +13,8 @@ use crate::support::*;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_brings_back_no_deleted_session_and_no_removed_namespace() {
-    let (vault, call) = (Vault::new(), Call::default());
+    let vault = Vault::new();
+    let call = Call::default();
     vault.set_keys("a");
     let mut node = Node::start(large(vault.encrypted_options(), ""));
     let ns = engine(&node).await;
@@ -63,9 +64,11 @@ async fn gives_no_hit(node: &Node, prefix: u64) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_deletion_covers_damaged_copies_former_namespaces_and_objects_that_come_back() {
-    let (vault, call) = (Vault::new(), Call::default());
+    let vault = Vault::new();
+    let call = Call::default();
     let node = Node::start(large(vault.options(), RECORDS_LEAVE));
-    let (ns, other) = (engine(&node).await, other_tenant(&node).await);
+    let ns = engine(&node).await;
+    let other = other_tenant(&node).await;
     session(&ns, "damaged", 1, 2).await;
     all_leave(&node, &ns).await;
     let damaged = vault.files("sessions").pop().unwrap();

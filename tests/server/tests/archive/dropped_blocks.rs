@@ -14,7 +14,8 @@ async fn assert_only_token_ids(ns: &Namespace, id: &str, prefix: u64) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn archived_blocks_stay_dropped_when_their_weights_return() {
-    let (vault, call) = (Vault::new(), Call::default());
+    let vault = Vault::new();
+    let call = Call::default();
     let first = Node::start(vault.options());
     session(&engine(&first).await, "only-archived", 1, 10).await;
     archived(&first).await;
@@ -47,10 +48,12 @@ async fn archived_blocks_stay_dropped_when_their_weights_return() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_name_includes_its_private_sessions_and_all_includes_other_tenants() {
-    let (vault, call) = (Vault::new(), Call::default());
+    let vault = Vault::new();
+    let call = Call::default();
     vault.set_keys("1");
     let node = Node::start(vault.encrypted_options());
-    let (ns, other) = (engine(&node).await, other_tenant(&node).await);
+    let ns = engine(&node).await;
+    let other = other_tenant(&node).await;
     let second = ns.client().register_namespace("second", &layouts::plain(BLOCK_BYTES as u64), "w").await.unwrap();
     let (private, ..) = ns.sessions().open_private("p", &durable(), &call).await.unwrap();
     extend(&private, "p", 1, 0..10).await.unwrap();
@@ -78,7 +81,8 @@ async fn archived_prefixes_are_deleted_after_a_drop() {
     let vault = Vault::new();
     let arguments = vec!["--policy".into(), "lru".into(), "--no-nvme".into()];
     let node = Node::start(Options { dram_bytes: 64 << 20, arguments, ..vault.options() });
-    let (ns, mut prefixes) = (engine(&node).await, 0..);
+    let ns = engine(&node).await;
+    let mut prefixes = 0..;
     let fill = async || {
         put(&ns, prefixes.next().unwrap(), 0..64).await.unwrap();
         !vault.files("prefixes").is_empty()

@@ -44,11 +44,13 @@ pub fn is_refused<T>(result: &kvkeep_client::Result<T>, kind: Refusal) -> bool {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_call_on_any_node_brings_back_an_idle_session() {
-    let (vault, call) = (Vault::new(), Call::default());
+    let vault = Vault::new();
+    let call = Call::default();
     vault.set_keys("a");
     let cluster = Cluster::start(3, large(vault.encrypted_options(), RECORDS_LEAVE));
     cluster.wait_for_voters(&[1, 2, 3]).await;
-    let (first, ns) = (engine(&cluster.nodes[0]).await, engine(&cluster.nodes[2]).await);
+    let first = engine(&cluster.nodes[0]).await;
+    let ns = engine(&cluster.nodes[2]).await;
     let ids = [
         "get", "tokens", "manifest", "open", "append", "repeat", "fork", "truncate", "pin", "close", "restore",
         "delete",
@@ -96,7 +98,8 @@ async fn every_call_on_any_node_brings_back_an_idle_session() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_unreachable_archive_is_an_error_and_no_empty_session_is_created() {
-    let (vault, call) = (Vault::new(), Call::default());
+    let vault = Vault::new();
+    let call = Call::default();
     let mut node = Node::start(large(vault.options(), RECORDS_LEAVE));
     session(&engine(&node).await, "a", 1, 5).await;
     all_leave(&node, &engine(&node).await).await;
@@ -138,7 +141,8 @@ async fn an_unreachable_archive_is_an_error_and_no_empty_session_is_created() {
 #[tokio::test(flavor = "multi_thread")]
 async fn idle_durable_sessions_make_way_for_new_ones_and_for_returning_ones() {
     for quota in [None, Some("16MiB")] {
-        let (vault, call) = (Vault::new(), Call::default());
+        let vault = Vault::new();
+        let call = Call::default();
         // Without the shortage, nothing would be uploaded during this test.
         let options = large(vault.options(), "");
         let node = Node::start(Options {
@@ -146,7 +150,8 @@ async fn idle_durable_sessions_make_way_for_new_ones_and_for_returning_ones() {
             ..options
         });
         quota.inspect(|quota| drop(ask(&node, &format!("tenant set-quota default --nvme {quota}"))));
-        let (ns, count) = (engine(&node).await, if quota.is_some() { 8 } else { 24 });
+        let ns = engine(&node).await;
+        let count = if quota.is_some() { 8 } else { 24 };
         // Together they have about twice the space.
         for prefix in 0..count {
             let id = prefix.to_string();
@@ -174,7 +179,8 @@ async fn idle_durable_sessions_make_way_for_new_ones_and_for_returning_ones() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_next_turn_does_not_download_the_blocks_that_its_engine_has_loaded() {
-    let (vault, call) = (Vault::new(), Call::default());
+    let vault = Vault::new();
+    let call = Call::default();
     let mut node = Node::start(large(vault.options(), RECORDS_LEAVE));
     let ns = engine(&node).await;
     session(&ns, "a", 1, 400).await;
@@ -183,7 +189,8 @@ async fn the_next_turn_does_not_download_the_blocks_that_its_engine_has_loaded()
     node.terminate().await;
     node.options_mut().sections = node.options().sections.replace(RECORDS_LEAVE, "");
     node.restart();
-    let (ns, read_bytes) = (engine(&node).await, || ask(&node, "archive status")["read_bytes"].as_u64().unwrap());
+    let ns = engine(&node).await;
+    let read_bytes = || ask(&node, "archive status")["read_bytes"].as_u64().unwrap();
     ns.sessions().get("a", &call).await.unwrap();
     let items: Vec<_> = keys(1, 0..400).into_iter().map(GetItem::of).collect();
     assert!(ns.get(&items, None, &patient()).await.unwrap().iter().all(|part| part.tier == Some(Tier::Archive)));
@@ -217,7 +224,8 @@ async fn the_sessions_that_were_used_least_leave_first() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_session_leaves_only_with_a_sound_copy_and_later_damage_is_an_error() {
-    let (vault, call) = (Vault::new(), Call::default());
+    let vault = Vault::new();
+    let call = Call::default();
     let mut node = Node::start(large(vault.options(), ""));
     session(&engine(&node).await, "a", 1, 10).await;
     archived(&node).await;
@@ -242,7 +250,8 @@ async fn a_session_leaves_only_with_a_sound_copy_and_later_damage_is_an_error() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_session_without_its_blocks_survives_a_restart_a_change_and_new_weights() {
-    let (vault, call) = (Vault::new(), Call::default());
+    let vault = Vault::new();
+    let call = Call::default();
     vault.set_keys("a");
     let mut node = Node::start(large(vault.encrypted_options(), BLOCKS_LEAVE));
     let ns = engine(&node).await;
@@ -272,7 +281,8 @@ async fn a_session_without_its_blocks_survives_a_restart_a_change_and_new_weight
 
 #[tokio::test(flavor = "multi_thread")]
 async fn lists_include_idle_sessions_and_a_deletion_includes_idle_branches() {
-    let (vault, call) = (Vault::new(), Call::default());
+    let vault = Vault::new();
+    let call = Call::default();
     let node = Node::start(large(vault.options(), RECORDS_LEAVE));
     let ns = engine(&node).await;
     for prefix in 10..30 {
@@ -287,8 +297,9 @@ async fn lists_include_idle_sessions_and_a_deletion_includes_idle_branches() {
     }
     all_leave(&node, &ns).await;
     ns.sessions().pin("s10", Tier::Nvme, &call).await.unwrap();
-    let (which, mut token, mut ids) =
-        (ListSessions { id_prefix: "s".into(), ..ListSessions::default() }, Default::default(), Vec::new());
+    let which = ListSessions { id_prefix: "s".into(), ..ListSessions::default() };
+    let mut token = Default::default();
+    let mut ids = Vec::new();
     loop {
         let page = ns.sessions().list_page(&which, &token, 4, &call).await.unwrap();
         assert!(page.sessions.len() <= 4);
@@ -315,7 +326,8 @@ async fn lists_include_idle_sessions_and_a_deletion_includes_idle_branches() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_scan_deletes_expired_sessions_and_old_blocks_and_continues_after_a_restart() {
-    let (vault, call) = (Vault::new(), Call::default());
+    let vault = Vault::new();
+    let call = Call::default();
     let mut node = Node::start(large(vault.options(), RECORDS_LEAVE));
     let ns = engine(&node).await;
     for prefix in 0..30 {
@@ -338,7 +350,8 @@ async fn the_scan_deletes_expired_sessions_and_old_blocks_and_continues_after_a_
     assert!(is_refused(&ns.sessions().get("25", &call).await, Refusal::UnknownSession));
 
     node.terminate().await;
-    let (sections, slow) = (node.options().sections.clone(), "list_interval_ms = 3600000");
+    let sections = node.options().sections.clone();
+    let slow = "list_interval_ms = 3600000";
     node.options_mut().sections = sections.replace("list_interval_ms = 200", slow);
     let mut scanned = Vec::new();
     for _ in 0..2 {
@@ -361,10 +374,12 @@ async fn the_scan_deletes_expired_sessions_and_old_blocks_and_continues_after_a_
 
 #[tokio::test(flavor = "multi_thread")]
 async fn fsck_prune_and_the_deletion_of_keys_reach_idle_sessions_and_can_be_resumed() {
-    let (vault, call) = (Vault::new(), Call::default());
+    let vault = Vault::new();
+    let call = Call::default();
     vault.set_keys("a");
     let node = Node::start(large(vault.encrypted_options(), RECORDS_LEAVE));
-    let (ns, other) = (engine(&node).await, other_tenant(&node).await);
+    let ns = engine(&node).await;
+    let other = other_tenant(&node).await;
     for prefix in 0..12 {
         session(&ns, &prefix.to_string(), prefix, 2).await;
     }
@@ -419,7 +434,8 @@ async fn prune_deletes_two_sessions_whose_names_share_their_record_of_departures
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_cluster_finds_the_blocks_of_a_session_right_after_the_registration_of_its_namespace() {
-    let (vault, call) = (Vault::new(), Call::default());
+    let vault = Vault::new();
+    let call = Call::default();
     let first = Node::start(vault.small_options());
     session(&engine(&first).await, "a", 1, 3).await;
     archived(&first).await;
@@ -436,7 +452,8 @@ async fn a_new_cluster_finds_the_blocks_of_a_session_right_after_the_registratio
 #[ignore = "needs MinIO: make test-archive"]
 async fn the_record_of_a_session_with_many_uploads_returns_after_three_rounds_of_requests() {
     const UPLOADS: u64 = 20;
-    let (s3, call) = (S3Server::start(0), Call::default());
+    let s3 = S3Server::start(0);
+    let call = Call::default();
     let mut node = Node::start(large(crate::s3::options_for(&s3), ""));
     let ns = engine(&node).await;
     ns.sessions().open("a", &durable(), &call).await.unwrap();
@@ -473,7 +490,8 @@ async fn the_record_of_a_session_with_many_uploads_returns_after_three_rounds_of
 #[tokio::test(flavor = "multi_thread")]
 async fn an_interrupted_restore_or_prune_continues_at_the_token_that_it_has_printed() {
     const SESSIONS: u64 = 160;
-    let (vault, call) = (Vault::new(), Call::default());
+    let vault = Vault::new();
+    let call = Call::default();
     let old = Node::start(vault.options());
     let ns = engine(&old).await;
     for id in 0..SESSIONS {

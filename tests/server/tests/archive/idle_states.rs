@@ -16,7 +16,8 @@ fn with_ttl(ms: u64) -> OpenSession {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_older_state_takes_the_place_of_an_idle_session_whose_last_upload_is_damaged() {
-    let (vault, call) = (Vault::new(), Call::default());
+    let vault = Vault::new();
+    let call = Call::default();
     let mut node = Node::start(large(vault.options(), ""));
     session(&engine(&node).await, "a", 1, 5).await;
     archived(&node).await;
@@ -41,7 +42,8 @@ async fn no_older_state_takes_the_place_of_an_idle_session_whose_last_upload_is_
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_session_that_expires_before_its_upload_does_not_return_with_its_former_time_to_live() {
-    let (vault, call) = (Vault::new(), Call::default());
+    let vault = Vault::new();
+    let call = Call::default();
     let mut node = Node::start(large(vault.options(), ""));
     session(&engine(&node).await, "a", 1, 2).await;
     archived(&node).await;
@@ -63,7 +65,8 @@ async fn a_session_that_expires_before_its_upload_does_not_return_with_its_forme
 async fn the_copies_for_former_weights_end_when_their_session_expires() {
     // It expires in the cluster, or while it is idle.
     for (settings, ttl_ms) in [("", 1000), (RECORDS_LEAVE, 8000)] {
-        let (vault, call) = (Vault::new(), Call::default());
+        let vault = Vault::new();
+        let call = Call::default();
         let mut node = Node::start(large(vault.options(), RECORDS_LEAVE));
         let mut ns = engine(&node).await;
         session(&ns, "a", 1, 2).await;
@@ -85,7 +88,8 @@ async fn the_copies_for_former_weights_end_when_their_session_expires() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_former_copy_that_is_continued_outlives_the_one_that_had_superseded_it() {
-    let (vault, call) = (Vault::new(), Call::default());
+    let vault = Vault::new();
+    let call = Call::default();
     let node = Node::start(large(vault.options(), RECORDS_LEAVE));
     let ns = engine(&node).await;
     session(&ns, "a", 1, 2).await;
@@ -104,7 +108,8 @@ async fn a_former_copy_that_is_continued_outlives_the_one_that_had_superseded_it
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_undone_creation_does_not_return_from_the_folder_of_an_expired_session() {
-    let (vault, call) = (Vault::new(), Call::default());
+    let vault = Vault::new();
+    let call = Call::default();
     let mut options = large(vault.options(), RECORDS_LEAVE);
     options.sections = options.sections.replace("list_interval_ms = 200", "list_interval_ms = 3600000");
     let node = Node::start(options);
@@ -122,7 +127,8 @@ async fn an_undone_creation_does_not_return_from_the_folder_of_an_expired_sessio
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_without_its_archive_refuses_sessions_that_have_left_because_of_their_number() {
-    let (vault, call) = (Vault::new(), Call::default());
+    let vault = Vault::new();
+    let call = Call::default();
     let limits = "idle_ms = 0\nmax_active_sessions = 1";
     let mut node = Node::start(large(vault.options(), limits));
     let ns = engine(&node).await;
@@ -146,7 +152,8 @@ async fn a_node_without_its_archive_refuses_sessions_that_have_left_because_of_t
 
 #[tokio::test(flavor = "multi_thread")]
 async fn blocks_that_have_left_for_another_archive_are_not_reported_as_lost() {
-    let (vault, call) = (Vault::new(), Call::default());
+    let vault = Vault::new();
+    let call = Call::default();
     let mut node = Node::start(large(vault.options(), BLOCKS_LEAVE));
     session(&engine(&node).await, "a", 1, 2).await;
     blocks_leave(&node, "a").await;
@@ -166,9 +173,11 @@ async fn blocks_that_have_left_for_another_archive_are_not_reported_as_lost() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_refused_calls_of_another_tenant_do_not_keep_a_session_active() {
-    let (vault, call) = (Vault::new(), Call::default());
+    let vault = Vault::new();
+    let call = Call::default();
     let node = Node::start(large(vault.options(), "idle_ms = 3000"));
-    let (ns, mut foreign) = (engine(&node).await, other_tenant(&node).await);
+    let ns = engine(&node).await;
+    let mut foreign = other_tenant(&node).await;
     foreign.handle = ns.handle;
     ns.sessions().open("a", &durable(), &call).await.unwrap();
     eventually(&node, "it leaves", async || {
@@ -181,7 +190,8 @@ async fn the_refused_calls_of_another_tenant_do_not_keep_a_session_active() {
 #[tokio::test(flavor = "multi_thread")]
 async fn starts_with_a_clock_that_is_a_year_ahead_end_no_session_and_drop_no_blocks() {
     const DAY_MS: u64 = 86_400_000;
-    let (vault, call) = (Vault::new(), Call::default());
+    let vault = Vault::new();
+    let call = Call::default();
     let mut node = Node::start(large(vault.options(), RECORDS_LEAVE));
     let ns = engine(&node).await;
     for (id, ttl_ms) in [("idle", 30 * DAY_MS), ("old", 1000 * DAY_MS), ("active", 30 * DAY_MS)] {

@@ -77,7 +77,9 @@ impl Chat {
 /// Continues and edits the sessions at random.
 async fn converse(ns: &Namespace, after_round: impl AsyncFn()) -> Vec<Chat> {
     let seed = kvkeep_tests::seed("late_parts");
-    let (mut rng, mut chats, mut turn) = (StdRng::seed_from_u64(seed), vec![Chat(vec![0; 60]); SESSIONS.len()], 0);
+    let mut rng = StdRng::seed_from_u64(seed);
+    let mut chats = vec![Chat(vec![0; 60]); SESSIONS.len()];
+    let mut turn = 0;
     for _ in 0..3 {
         for (chat, id) in chats.iter_mut().zip(SESSIONS) {
             turn += 1;

@@ -24,9 +24,11 @@ fn files_of(vault: &Vault, folder: &str, id: &str) -> Vec<PathBuf> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn missing_objects_are_an_error_in_every_cluster_until_they_are_back_or_given_up() {
-    let (vault, call) = (Vault::new(), Call::default());
+    let vault = Vault::new();
+    let call = Call::default();
     let node = Node::start(large(vault.options(), RECORDS_LEAVE));
-    let (ns, ids) = (engine(&node).await, ["gone", "shorter", "misplaced"]);
+    let ns = engine(&node).await;
+    let ids = ["gone", "shorter", "misplaced"];
     for blocks in [0..1, 1..2] {
         for (id, prefix) in ids.into_iter().zip(1..) {
             ns.sessions().open(id, &durable(), &call).await.unwrap();
@@ -68,7 +70,8 @@ async fn missing_objects_are_an_error_in_every_cluster_until_they_are_back_or_gi
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lost_session_can_be_deleted_and_a_backup_of_its_deletion_neither_reports_it_nor_hides_its_successor() {
-    let (vault, call) = (Vault::new(), Call::default());
+    let vault = Vault::new();
+    let call = Call::default();
     let mut node = Node::start(large(vault.options(), RECORDS_LEAVE));
     let ns = engine(&node).await;
     session(&ns, "gone", 1, 1).await;
@@ -90,7 +93,8 @@ async fn a_lost_session_can_be_deleted_and_a_backup_of_its_deletion_neither_repo
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_from_before_an_accepted_loss_does_not_undo_a_deletion() {
-    let (vault, call) = (Vault::new(), Call::default());
+    let vault = Vault::new();
+    let call = Call::default();
     let mut node = Node::start(large(vault.options(), ""));
     let ns = engine(&node).await;
     session(&ns, "a", 1, 1).await;
@@ -102,7 +106,8 @@ async fn a_backup_from_before_an_accepted_loss_does_not_undo_a_deletion() {
     let backup = [node.data_dir(), node.beside("backup")];
     assert!(std::process::Command::new("cp").arg("-a").args(backup).status().unwrap().success());
     let rebuild_until_receipt = async || {
-        let (before, other) = (files_of(&vault, "left", "a"), Node::start(large(vault.options(), "")));
+        let before = files_of(&vault, "left", "a");
+        let other = Node::start(large(vault.options(), ""));
         let ns = engine(&other).await;
         let has_receipt = async || files_of(&vault, "left", "a").iter().any(|receipt| !before.contains(receipt));
         eventually(&other, "the idle session gets a receipt", has_receipt).await;
@@ -151,7 +156,8 @@ async fn sessions_that_vanish_with_their_receipts_are_counted() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_idle_session_expires_long_before_the_scan_reaches_it() {
-    let (vault, call) = (Vault::new(), Call::default());
+    let vault = Vault::new();
+    let call = Call::default();
     let options = large(vault.options(), RECORDS_LEAVE);
     // The scan begins with these namespaces, three in each round.
     for n in 0..2000 {

@@ -65,7 +65,8 @@ impl LyingStorage {
             _ => {}
         }
         let entry = |file: &PathBuf| {
-            let (key, bytes) = (file.strip_prefix(&self.root).ok()?.to_str()?, file.metadata().ok()?.len());
+            let key = file.strip_prefix(&self.root).ok()?.to_str()?;
+            let bytes = file.metadata().ok()?.len();
             let time = format!(
                 "<LastModified>{}</LastModified>",
                 humantime::format_rfc3339_millis(file.metadata().ok()?.modified().ok()?)
@@ -99,7 +100,8 @@ impl LyingStorage {
 
 /// Answers one request. Puts ignore their conditions.
 fn serve(mut client: &TcpStream, storage: &Mutex<LyingStorage>) -> io::Result<()> {
-    let (mut reader, mut head) = (BufReader::new(client), String::new());
+    let mut reader = BufReader::new(client);
+    let mut head = String::new();
     while reader.read_line(&mut head)? > "\r\n".len() {}
     let header = |name| head.lines().find_map(|line| line.strip_prefix(name));
     let mut body = vec![0; header("content-length: ").map_or(0, |length| length.parse().unwrap())];

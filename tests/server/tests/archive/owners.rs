@@ -20,7 +20,8 @@ fn role(node: &Node) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_second_cluster_only_reads_until_an_operator_takes_over() {
-    let (vault, call) = (Vault::new(), Call::default());
+    let vault = Vault::new();
+    let call = Call::default();
     let first = Node::start(patient_options(&vault));
     let ns = engine(&first).await;
     session(&ns, "a", 1, 2).await;
@@ -53,7 +54,8 @@ async fn a_second_cluster_only_reads_until_an_operator_takes_over() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn of_two_servers_that_have_shared_a_released_archive_one_owns_it_and_both_read_it() {
-    let (vault, call) = (Vault::new(), Call::default());
+    let vault = Vault::new();
+    let call = Call::default();
     let mut nodes = Vec::new();
     for prefix in [1, 2] {
         let mut node = Node::start(patient_options(&vault));

@@ -8,8 +8,10 @@ use crate::support::*;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_session_stays_persistent_through_an_export_and_the_archive_and_its_departure_erases_no_block() {
-    let (vault, source) = (Vault::new(), Node::start(Options::default()));
-    let (ns, file) = (engine(&source).await, vault.path("chat.tar"));
+    let vault = Vault::new();
+    let source = Node::start(Options::default());
+    let ns = engine(&source).await;
+    let file = vault.path("chat.tar");
     ns.sessions().open("chat", &OpenSession::default().with_kind(SessionKind::Persistent), &patient()).await.unwrap();
     extend(&ns, "chat", 1, 0..3).await.unwrap();
     assert_eq!(ask(&source, "session list --durability persistent")["sessions"][0]["durability"], "persistent");

@@ -29,7 +29,8 @@ async fn has_tokens(ns: &kvkeep_client::Namespace, id: &str, prefix: u64, blocks
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_server_repairs_durable_cached_forked_and_private_sessions_by_itself() {
-    let (vault, call) = (Vault::new(), Call::default());
+    let vault = Vault::new();
+    let call = Call::default();
     vault.set_keys("a");
     let mut node = Node::start(vault.encrypted_options());
     let ns = engine(&node).await;
@@ -132,7 +133,8 @@ async fn a_cluster_repairs_a_session_whose_replicas_have_all_lost_their_disks() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_end_that_was_never_archived_is_reported_and_given_up_only_on_request() {
-    let (vault, call) = (Vault::new(), Call::default());
+    let vault = Vault::new();
+    let call = Call::default();
     let mut node = Node::start(vault.options());
     let ns = engine(&node).await;
     let ids = ["by-archive", "by-session", "opened", "pruned"];
@@ -176,7 +178,8 @@ async fn an_end_that_was_never_archived_is_reported_and_given_up_only_on_request
 
 #[tokio::test(flavor = "multi_thread")]
 async fn changes_of_a_damaged_session_keep_its_copy_but_a_private_one_is_erased() {
-    let (vault, call) = (Vault::new(), Call::default());
+    let vault = Vault::new();
+    let call = Call::default();
     vault.set_keys("a");
     let mut node = Node::start(Options { nvme_bytes: 64 << 20, ..vault.encrypted_options() });
     let ns = engine(&node).await;
@@ -216,7 +219,8 @@ async fn changes_of_a_damaged_session_keep_its_copy_but_a_private_one_is_erased(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_fork_that_was_never_archived_is_repaired_from_the_copy_of_its_parent() {
-    let (vault, call) = (Vault::new(), Call::default());
+    let vault = Vault::new();
+    let call = Call::default();
     let mut node = Node::start(vault.small_options());
     let ns = engine(&node).await;
     session(&ns, "a", 1, 20).await;
@@ -237,7 +241,8 @@ async fn a_fork_that_was_never_archived_is_repaired_from_the_copy_of_its_parent(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_end_is_given_up_only_after_every_replica_has_answered_that_it_lacks_it() {
-    let (vault, call) = (Vault::new(), Call::default());
+    let vault = Vault::new();
+    let call = Call::default();
     let mut cluster = Cluster::start(3, vault.small_options());
     cluster.wait_for_voters(&[1, 2, 3]).await;
     let ns = engine(&cluster.nodes[1]).await;

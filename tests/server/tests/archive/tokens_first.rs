@@ -28,10 +28,12 @@ async fn assert_text(node: &Node, id: &str, tokens: u64) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_late_turn_uploads_at_most_twice_the_bytes_of_an_early_one() {
     const TURN: u64 = 256;
-    let (vault, turns) = (Vault::new(), 32 * rounds(2));
+    let vault = Vault::new();
+    let turns = 32 * rounds(2);
     let mut node = Node::start(large(vault.options(), ""));
     engine(&node).await.sessions().open("a", &durable(), &Call::default()).await.unwrap();
-    let (mut ns, mut bytes) = (engine(&node).await, Vec::new());
+    let mut ns = engine(&node).await;
+    let mut bytes = Vec::new();
     for turn in 0..turns {
         if turn == turns - 8 {
             // A new cluster must recognize the archived token ids.
@@ -47,7 +49,8 @@ async fn a_late_turn_uploads_at_most_twice_the_bytes_of_an_early_one() {
             new.map(|path| path.to_str().unwrap().rsplit('-').next().unwrap().parse::<u64>().unwrap()).sum::<u64>(),
         );
     }
-    let (early, late) = (bytes[4], bytes.iter().rev().take(32).sum::<u64>() / 32);
+    let early = bytes[4];
+    let late = bytes.iter().rev().take(32).sum::<u64>() / 32;
     println!("turn 5: {early} bytes; the 32 turns up to {turns}: {late} on average");
     assert!(late <= 2 * early, "{bytes:?}");
     drop(node);
@@ -76,7 +79,8 @@ async fn more_than_64_mib_of_token_ids_are_archived() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn token_ids_do_not_wait_for_blocks() {
-    let (vault, call) = (Vault::new(), Call::default());
+    let vault = Vault::new();
+    let call = Call::default();
     // These blocks need several minutes.
     let mut node = Node::start(large(vault.options(), "write_bytes_per_s = \"64KiB\""));
     let ns = engine(&node).await;
@@ -99,7 +103,8 @@ async fn token_ids_do_not_wait_for_blocks() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn conversations_leave_a_full_quota_like_blocks() {
-    let (vault, call) = (Vault::new(), Call::default());
+    let vault = Vault::new();
+    let call = Call::default();
     let node = Node::start(large(vault.options(), ""));
     ask(&node, "tenant set-quota default --nvme 8MiB");
     let ns = engine(&node).await;
@@ -116,9 +121,11 @@ async fn the_settings_choose_the_sessions_whose_blocks_are_archived() {
     for (settings, expected) in
         [("session_blocks = false", [0, 0, 0]), ("blocks_from_tokens = 320\nblocks_from_uses = 10", [0, 0, 20])]
     {
-        let (vault, call) = (Vault::new(), Call::default());
+        let vault = Vault::new();
+        let call = Call::default();
         let mut node = Node::start(large(vault.options(), settings));
-        let (ns, sessions) = (engine(&node).await, [("short", 10, 1), ("rare", 1, 20), ("worthwhile", 10, 2)]);
+        let ns = engine(&node).await;
+        let sessions = [("short", 10, 1), ("rare", 1, 20), ("worthwhile", 10, 2)];
         for (id, turns, blocks) in sessions {
             ns.sessions().open(id, &durable(), &call).await.unwrap();
             for turn in 0..turns {

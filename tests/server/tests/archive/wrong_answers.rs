@@ -30,7 +30,8 @@ async fn an_upload_whose_last_object_is_denied_or_omitted_is_not_deleted_as_aban
     let [_, last] = &objects[..] else { panic!("{objects:?}") };
     // Nothing is deleted during the grace time.
     tokio::time::sleep(Duration::from_secs(2)).await;
-    let (denied, omitted) = (Lie::NotFound(last.clone()), Lie::Omitted(last.clone()));
+    let denied = Lie::NotFound(last.clone());
+    let omitted = Lie::Omitted(last.clone());
     for (lie, times) in [(omitted, 1), (denied.clone(), 1), (denied, usize::MAX)] {
         let (storage, options) = LyingStorage::start(&vault, lie.clone(), times);
         let node = Node::start(options);
@@ -43,7 +44,8 @@ async fn an_upload_whose_last_object_is_denied_or_omitted_is_not_deleted_as_aban
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_return_fails_while_the_storage_lies_and_is_whole_after_a_single_lie() {
-    let (vault, call) = (Vault::new(), Call::default());
+    let vault = Vault::new();
+    let call = Call::default();
     vault.set_keys("a");
     let old = Node::start(vault.encrypted_options());
     session(&engine(&old).await, "a", 1, 1).await;

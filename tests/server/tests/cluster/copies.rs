@@ -17,7 +17,8 @@ fn small() -> Options {
 
 /// Fills the NVMe tier of a node with durable blocks, until not even token ids fit. Returns their namespace.
 async fn fill(node: &Node) -> Namespace {
-    let (client, mut number) = (node.client().await, 1 << 40);
+    let client = node.client().await;
+    let mut number = 1 << 40;
     let layout = kvkeep_tests::layouts::any_size(1 << 20);
     let ns = client.register_namespace("ballast", &layout, "weights-1").await.unwrap();
     for bytes in [1 << 20, 32 << 10, 1 << 10] {
@@ -34,7 +35,8 @@ async fn fill(node: &Node) -> Namespace {
 
 /// Puts blocks, and appends them to session 0 after `from_block` others.
 async fn append(ns: &Namespace, from_block: usize, number: u64) -> kvkeep_client::Result<Appended> {
-    let (keys, call) = (payload::prefix(number, 4), Call::default());
+    let keys = payload::prefix(number, 4);
+    let call = Call::default();
     let open = OpenSession { durability: Some(Durability::Durable), ..OpenSession::default() };
     ns.sessions().open(&id(0), &open, &call).await.unwrap();
     ns.put(&put_of(&keys, BYTES, Durability::Cached), &call).await.unwrap();
@@ -52,7 +54,8 @@ async fn a_node_that_was_late_for_a_lookup_gets_its_copy() {
     let options = Options { cluster: "lookup_timeout_ms = 50".into(), ..Options::default() };
     let cluster = Cluster::start(2, options);
     cluster.wait_for_voters(&[1, 2]).await;
-    let (first, second) = (namespace_on(&cluster.nodes[0]).await, namespace_on(&cluster.nodes[1]).await);
+    let first = namespace_on(&cluster.nodes[0]).await;
+    let second = namespace_on(&cluster.nodes[1]).await;
     let query = LookupQuery { keys: payload::prefix(100, 2), ..LookupQuery::default() };
     store(&second, &query.keys, BYTES, Durability::Cached).await;
     let prefix = async || first.lookup(&query, &Call::default()).await.unwrap().prefix_blocks;
@@ -117,7 +120,8 @@ async fn a_full_node_stores_blocks_and_token_ids_on_the_others() {
     let mut cluster = Cluster::start(3, small());
     cluster.wait_for_voters(&[1, 2, 3]).await;
     fill(&cluster.nodes[0]).await;
-    let (first, second) = (namespace_on(&cluster.nodes[0]).await, namespace_on(&cluster.nodes[1]).await);
+    let first = namespace_on(&cluster.nodes[0]).await;
+    let second = namespace_on(&cluster.nodes[1]).await;
     assert_eq!(create(&first, 0).await, 2);
     assert_eq!(replicas(&first, 0).await, [2, 3]);
     cluster.nodes[0].kill();

@@ -32,7 +32,8 @@ async fn a_client_leaves_a_silent_or_dead_node_and_returns_to_the_first_one() {
     let mut cluster = Cluster::start(3, Options::default());
     cluster.wait_for_voters(&[1, 2, 3]).await;
     let client = client_of(&[&cluster.nodes[2], &cluster.nodes[1], &cluster.nodes[0]]).await;
-    let (ns, keys) = (namespace(&client, &layouts::plain(BYTES as u64)).await, payload::prefix(1, 8));
+    let ns = namespace(&client, &layouts::plain(BYTES as u64)).await;
+    let keys = payload::prefix(1, 8);
     store(&namespace_on(&cluster.nodes[0]).await, &keys, BYTES, Durability::Cached).await;
     assert_eq!(client.hello().node, "node-3");
     for is_killed in [false, true] {
@@ -58,11 +59,10 @@ async fn a_client_leaves_a_silent_or_dead_node_and_returns_to_the_first_one() {
 /// The handle of a namespace would mean another model there.
 #[tokio::test]
 async fn a_client_never_changes_to_another_cluster_or_to_a_single_server() {
-    let (mut ours, foreign) = (Cluster::start(1, Options::default()), Cluster::start(1, Options::default()));
-    let (endpoints, client) = (
-        [&ours.nodes[0], &foreign.nodes[0]].map(Node::endpoint),
-        client_of(&[&ours.nodes[0], &foreign.nodes[0]]).await,
-    );
+    let mut ours = Cluster::start(1, Options::default());
+    let foreign = Cluster::start(1, Options::default());
+    let endpoints = [&ours.nodes[0], &foreign.nodes[0]].map(Node::endpoint);
+    let client = client_of(&[&ours.nodes[0], &foreign.nodes[0]]).await;
     ours.nodes[0].kill();
     assert_eq!(client.stats(&Call::default()).await.unwrap_err().kind(), ErrorKind::Unreachable);
     // A new client cannot know which cluster is meant, but a single server belongs to none.

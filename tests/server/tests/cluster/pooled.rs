@@ -21,7 +21,8 @@ const RECEIVED: &str = "kvkeep_received_parts_total";
 
 /// Two nodes. The second one has seen turns whose conversations began on the first.
 async fn pooled(bytes: usize, settings: &str) -> (Cluster, Vec<Namespace>) {
-    let (cluster, nvme) = (format!("{PATIENT}silence_timeout_ms = 5000\n{settings}"), "codec = \"raw\"".into());
+    let cluster = format!("{PATIENT}silence_timeout_ms = 5000\n{settings}");
+    let nvme = "codec = \"raw\"".into();
     let options = Options { dram_bytes: 64 << 20, nvme_bytes: 64 << 20, cluster, nvme, ..Options::default() };
     let cluster = Cluster::start(2, options);
     let engines = engines(&cluster, bytes).await;
@@ -47,8 +48,8 @@ async fn get_into(engine: &Namespace, keys: &[Bytes], bytes: usize, offset: usiz
 
 /// Whether the last block leaves the engine's node.
 async fn leaves(engine: &Namespace, keys: &[Bytes]) -> bool {
-    let (query, began) =
-        (LookupQuery { statuses: true, ..LookupQuery::of(keys[keys.len() - 1..].to_vec()) }, Instant::now());
+    let query = LookupQuery { statuses: true, ..LookupQuery::of(keys[keys.len() - 1..].to_vec()) };
+    let began = Instant::now();
     while began.elapsed() < Duration::from_millis(1500) {
         if engine.lookup(&query, &Call::default()).await.unwrap().tiers[0] == Some(Tier::Remote) {
             return true;
@@ -77,7 +78,8 @@ async fn blocks_of_another_node_arrive_unchanged_and_leave_no_copy() {
     let mut random = StdRng::seed_from_u64(kvkeep_tests::seed("relayed blocks"));
     let bytes = 4096 * random.random_range(70..140);
     let (cluster, engines) = pooled(bytes, "codec = \"auto\"").await;
-    let (copies, kv) = (counter(&cluster.nodes[1], RECEIVED).await, kvkeep_codec::synthetic::kv_cache(1 << 20, 1));
+    let copies = counter(&cluster.nodes[1], RECEIVED).await;
+    let kv = kvkeep_codec::synthetic::kv_cache(1 << 20, 1);
     for n in 10..16 {
         let keys = payload::prefix(n, random.random_range(1..6));
         let mut data = |key: &Bytes| {
@@ -105,8 +107,9 @@ async fn a_damaged_block_of_another_node_is_read_again_from_its_disk() {
     let keys = payload::prefix(10, 1);
     put(&engines[0], &keys, 0..1, BYTES).await;
     wait_for(&cluster.nodes[0], "kvkeep_nvme_written_parts_total", |parts| parts >= 4).await;
-    let (block, mut paths, mut damaged) =
-        (payload::block(&keys[0], BYTES), vec![cluster.nodes[0].dram_dir().to_owned()], 0);
+    let block = payload::block(&keys[0], BYTES);
+    let mut paths = vec![cluster.nodes[0].dram_dir().to_owned()];
+    let mut damaged = 0;
     while let Some(path) = paths.pop() {
         paths.extend(path.read_dir().into_iter().flatten().map(|entry| entry.unwrap().path()));
         if let Some(page) =
@@ -128,7 +131,8 @@ async fn a_damaged_block_of_another_node_is_read_again_from_its_disk() {
 #[tokio::test]
 async fn a_turn_joins_its_conversation_and_can_still_become_a_durable_session() {
     let (mut cluster, engines) = pooled(BYTES, "").await;
-    let (keys, call) = (placed_turn(&engines).await, Call::default());
+    let keys = placed_turn(&engines).await;
+    let call = Call::default();
     let open = OpenSession { durability: Some(Durability::Durable), ..OpenSession::default() };
     engines[1].sessions().open("session", &open, &call).await.unwrap();
     let append = Append { keys: keys.clone(), ..Append::default() };

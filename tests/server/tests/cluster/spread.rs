@@ -24,7 +24,8 @@ pub(super) async fn engines(cluster: &Cluster, bytes: usize) -> Vec<Namespace> {
 }
 
 pub(super) async fn put(engine: &Namespace, keys: &[Bytes], range: Range<usize>, bytes: usize) {
-    let (parent, first_block) = (range.start.checked_sub(1).map(|at| keys[at].clone()), range.start as u32);
+    let parent = range.start.checked_sub(1).map(|at| keys[at].clone());
+    let first_block = range.start as u32;
     let put =
         Put { parent, first_block, retention: Retention::Keep, ..put_of(&keys[range], bytes, Durability::Cached) };
     assert!(engine.put(&put, &Call::default()).await.unwrap().iter().all(|part| part.is_kept()));
@@ -58,7 +59,8 @@ pub(super) async fn wait_for(node: &Node, name: &str, is_done: impl Fn(u64) -> b
 async fn a_prefix_is_found_at_any_offset_and_in_pieces_on_any_nodes() {
     for limit in ["", "max_advertisements = 16"] {
         let cluster = Cluster::start(3, Options { cluster: format!("{PATIENT}{limit}"), ..Options::default() });
-        let (engines, keys) = (engines(&cluster, BYTES).await, payload::prefix(1, 300));
+        let engines = engines(&cluster, BYTES).await;
+        let keys = payload::prefix(1, 300);
         for (node, range) in [(0, 0..100), (1, 100..170), (2, 170..180), (0, 180..230), (1, 230..300)] {
             put(&engines[node], &keys, range, BYTES).await;
         }
@@ -79,7 +81,8 @@ async fn a_prefix_is_found_at_any_offset_and_in_pieces_on_any_nodes() {
 async fn a_holder_that_hangs_makes_a_lookup_late_and_a_get_reads_another_copy() {
     let cluster = Cluster::start(3, Options { cluster: "silence_timeout_ms = 1000".into(), ..Options::default() });
     let engines = engines(&cluster, BYTES).await;
-    let (alone, twice) = (payload::prefix(1, 256), payload::prefix(2, 256));
+    let alone = payload::prefix(1, 256);
+    let twice = payload::prefix(2, 256);
     for (node, keys) in [(0, &alone), (0, &twice), (1, &twice)] {
         put(&engines[node], keys, 0..256, BYTES).await;
     }
@@ -87,7 +90,8 @@ async fn a_holder_that_hangs_makes_a_lookup_late_and_a_get_reads_another_copy() 
     let lease = lookup_until(&engines[2], &alone, 256).await.lease_id();
     cluster.nodes[0].pause();
     let items: Vec<_> = alone.iter().map(|key| GetItem::of(key.clone())).collect();
-    let (query, call) = (LookupQuery::of(alone.clone()), Call::default());
+    let query = LookupQuery::of(alone.clone());
+    let call = Call::default();
     let (late, lost, copies) = tokio::join!(
         engines[2].lookup(&query, &call),
         engines[2].get(&items, lease, &call),
@@ -105,12 +109,14 @@ async fn a_holder_that_hangs_makes_a_lookup_late_and_a_get_reads_another_copy() 
 #[tokio::test]
 async fn a_conversation_moves_to_the_node_on_which_it_continues() {
     const LARGE: usize = 1 << 20;
-    let (arguments, nvme) = (vec!["--policy".to_owned(), "lru".to_owned()], "codec = \"raw\"".into());
+    let arguments = vec!["--policy".to_owned(), "lru".to_owned()];
+    let nvme = "codec = \"raw\"".into();
     let cluster = format!("{PATIENT}spill_bytes_per_s = 0");
     let options =
         Options { dram_bytes: 64 << 20, nvme_bytes: 64 << 20, arguments, nvme, cluster, ..Options::default() };
     let cluster = Cluster::start(2, options);
-    let (engines, [holder, reader]) = (engines(&cluster, LARGE).await, [&cluster.nodes[0], &cluster.nodes[1]]);
+    let engines = engines(&cluster, LARGE).await;
+    let [holder, reader] = [&cluster.nodes[0], &cluster.nodes[1]];
     let [oldest, read, moved, others] = [1, 2, 3, 4].map(|n| payload::prefix(n, 40));
     for (keys, blocks) in [(&oldest, 8), (&read, 2), (&moved, 32)] {
         put(&engines[0], keys, 0..blocks, LARGE).await;

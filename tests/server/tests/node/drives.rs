@@ -18,7 +18,8 @@ async fn namespace(node: &Node) -> Namespace {
 
 /// Returns a stopped node with 40 durable blocks on four drives.
 async fn with_blocks() -> (Node, Vec<Bytes>) {
-    let (mut node, keys) = (Node::new(Options::default()), payload::prefix(1, 40));
+    let mut node = Node::new(Options::default());
+    let keys = payload::prefix(1, 40);
     use_drives(&mut node, &[0, 1, 2, 3]);
     node.restart();
     super::store(&namespace(&node).await, &keys, BYTES, Durability::Durable).await;
@@ -54,7 +55,8 @@ async fn a_missing_drive_stops_the_start_and_giving_it_up_loses_only_its_blocks(
 
 #[tokio::test]
 async fn drives_can_be_added_to_a_data_folder_and_segments_moved_between_them() {
-    let (mut node, keys) = (Node::start(Options::default()), payload::prefix(1, 40));
+    let mut node = Node::start(Options::default());
+    let keys = payload::prefix(1, 40);
     super::store(&namespace(&node).await, &keys[..20], BYTES, Durability::Durable).await;
     node.terminate().await;
     use_drives(&mut node, &[0, 1]);
@@ -112,7 +114,8 @@ async fn durable_puts_succeed_although_one_drive_fails_its_writes_or_flushes() {
         node.options_mut().nvme = format!("dirs = {folders:?}");
         power.may_fail(&mut node, "/two/");
         node.restart();
-        let (ns, keys) = (namespace(&node).await, payload::prefix(1, 30));
+        let ns = namespace(&node).await;
+        let keys = payload::prefix(1, 30);
         super::store(&ns, &keys[..10], BYTES, Durability::Durable).await;
         power.fail(fails, true);
         super::store(&ns, &keys[10..], BYTES, Durability::Durable).await;

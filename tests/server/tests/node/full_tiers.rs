@@ -19,7 +19,9 @@ async fn namespace(node: &Node) -> Namespace {
 
 /// Puts the blocks of a new durable session, and appends them.
 async fn add_session(ns: &Namespace, n: u64, blocks: u64) -> kvkeep_client::Result<Appended> {
-    let (id, call, keys) = (n.to_string(), Call::default(), payload::prefix(n, blocks));
+    let id = n.to_string();
+    let call = Call::default();
+    let keys = payload::prefix(n, blocks);
     let open = OpenSession { durability: Some(Durability::Durable), ..OpenSession::default() };
     ns.sessions().open(&id, &open, &call).await?;
     ns.put(&Put { retention: Retention::Keep, ..put_of(&keys, BYTES, Durability::Cached) }, &call).await?;
@@ -32,7 +34,8 @@ async fn every_append_to_a_full_nvme_tier_says_full_and_leaves_its_blocks_readab
     // In the second case, the file system has no room for any segment.
     for nvme in ["", "keep_free_bytes = \"1000TiB\""] {
         let node = Node::start(Options { nvme_bytes: 64 << 20, nvme: nvme.into(), ..Options::default() });
-        let (ns, mut refused) = (namespace(&node).await, 0);
+        let ns = namespace(&node).await;
+        let mut refused = 0;
         for n in 0.. {
             let appended = add_session(&ns, n, BLOCKS).await;
             if appended.is_ok() {
@@ -63,7 +66,8 @@ async fn a_restore_into_full_dram_loads_the_whole_session() {
     }
     node.terminate().await;
     node.restart();
-    let (ns, call) = (namespace(&node).await, Call::default().within(Duration::from_secs(60)));
+    let ns = namespace(&node).await;
+    let call = Call::default().within(Duration::from_secs(60));
     for n in (0..SESSIONS).cycle().take(3 * SESSIONS as usize) {
         let restoring = ns.sessions().restore(&n.to_string(), &Restore::default(), &call).await.unwrap();
         let restored = restoring.finish().await.unwrap();
@@ -76,7 +80,8 @@ async fn a_restore_into_full_dram_loads_the_whole_session() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_durable_appends_leave_the_space_for_token_ids() {
     let node = Node::start(Options { nvme_bytes: 64 << 20, ..Options::default() });
-    let (ns, call) = (namespace(&node).await, Call::default());
+    let ns = namespace(&node).await;
+    let call = Call::default();
     for n in (0..).step_by(2) {
         if let (Err(error), Err(_)) = tokio::join!(add_session(&ns, n, 64), add_session(&ns, n + 1, 64)) {
             is_refused::<()>(Err(error), ErrorKind::Full);

@@ -8,11 +8,14 @@ use kvkeep_tests::{Node, Options, layouts, leaks, payload};
 
 #[tokio::test]
 async fn a_tier_has_no_verdict_until_a_get_into_a_region_has_measured_it() {
-    let (mut node, call) = (Node::start(Options::default()), Call::default());
+    let mut node = Node::start(Options::default());
+    let call = Call::default();
     // A block is computed in 16 us, which is faster than any copy of 1 MiB.
     let layout = KvLayout { prefill_us_per_token: 1, ..layouts::plain(BYTES as u64) };
-    let (keys, memory) = (payload::prefix(1, 8), EngineMemory::new(Place::Host, 8 * BYTES));
-    let (query, items) = (LookupQuery::of(keys.clone()), Vec::from_iter(keys.iter().cloned().map(GetItem::of)));
+    let keys = payload::prefix(1, 8);
+    let memory = EngineMemory::new(Place::Host, 8 * BYTES);
+    let query = LookupQuery::of(keys.clone());
+    let items = Vec::from_iter(keys.iter().cloned().map(GetItem::of));
     super::store(&super::namespace(&node.client().await, &layout).await, &keys, BYTES, Durability::Durable).await;
     for tier in [Tier::Dram, Tier::Nvme] {
         let client = node.client().await;

@@ -27,7 +27,8 @@ fn whole_query(keys: &[Bytes]) -> LookupQuery {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_call_accepts_a_prompt_of_a_million_tokens_with_the_longest_keys() {
-    let (node, call) = (node(""), patient());
+    let node = node("");
+    let call = patient();
     let client = node.client().await;
     let ns = super::namespace(&client, &layouts::plain(BYTES as u64)).await;
     let keys: Vec<Bytes> = payload::prefix(1, BLOCKS as u64 + 10).iter().map(|key| key.repeat(4).into()).collect();
@@ -67,9 +68,11 @@ async fn every_call_accepts_a_prompt_of_a_million_tokens_with_the_longest_keys()
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_session_of_a_million_tokens_is_appended_listed_and_restored() {
-    let (node, call) = (Node::start(Options { dram_bytes: 1 << 30, ..Options::default() }), patient());
+    let node = Node::start(Options { dram_bytes: 1 << 30, ..Options::default() });
+    let call = patient();
     let ns = super::namespace(&node.client().await, &layouts::plain(BYTES as u64)).await;
-    let (keys, sessions) = (payload::prefix(1, BLOCKS as u64), ns.sessions());
+    let keys = payload::prefix(1, BLOCKS as u64);
+    let sessions = ns.sessions();
     ns.put(&super::put_of(&keys, BYTES, Durability::Cached), &call).await.unwrap();
     sessions.open("s", &OpenSession::default(), &call).await.unwrap();
     let append = Append { keys: keys.clone(), token_ids: (0..1_000_000).collect(), ..Append::default() };
@@ -84,7 +87,8 @@ async fn a_session_of_a_million_tokens_is_appended_listed_and_restored() {
 /// Only the end of the prompt has a window and a state, so no beginning of it is a hit.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_long_prompt_of_a_hybrid_model_is_stored_and_found_by_its_end() {
-    let (node, call) = (node(""), patient());
+    let node = node("");
+    let call = patient();
     let ns = super::namespace(&node.client().await, &layouts::hybrid(BYTES as u64)).await;
     let keys = payload::prefix(1, BLOCKS as u64);
     let block = |(n, key): (usize, &Bytes)| {
@@ -105,9 +109,11 @@ async fn a_long_prompt_of_a_hybrid_model_is_stored_and_found_by_its_end() {
 
 #[tokio::test]
 async fn a_put_from_many_runs_is_split() {
-    let (node, call) = (node("max_runs = 64"), patient());
+    let node = node("max_runs = 64");
+    let call = patient();
     let ns = super::namespace(&node.client().await, &layouts::plain(BYTES as u64)).await;
-    let (keys, region) = (payload::prefix(1, 100), Region::new(2 * BYTES).unwrap());
+    let keys = payload::prefix(1, 100);
+    let region = Region::new(2 * BYTES).unwrap();
     // SAFETY: nobody writes to the region.
     let block = |key: &Bytes| PutBlock::of(key.clone(), unsafe { region.strided(0, BYTES / 8, BYTES / 4, 8) });
     let put = Put { blocks: keys.iter().map(block).collect(), ..Put::default() };
@@ -118,7 +124,8 @@ async fn a_put_from_many_runs_is_split() {
 async fn a_prompt_above_the_limits_of_the_server_is_found_up_to_them() {
     // A key takes at most 35 bytes of the 60 KiB that an envelope of 64 KiB has for them.
     for (limits, expected) in [("max_prompt_keys = 1000", 1000), ("max_envelope_bytes = 65536", (60 << 10) / 35)] {
-        let (node, call) = (node(&format!("max_batch_keys = 256\n{limits}")), patient());
+        let node = node(&format!("max_batch_keys = 256\n{limits}"));
+        let call = patient();
         let ns = super::namespace(&node.client().await, &layouts::plain(BYTES as u64)).await;
         let keys = payload::prefix(1, 3000);
         super::store(&ns, &keys, BYTES, Durability::Cached).await;

@@ -19,7 +19,8 @@ async fn note(ns: &Namespace, name: &str, value: Option<&str>) -> Option<String>
 async fn the_first_value_of_a_note_survives_a_crash_without_nvme() {
     let mut node = Node::start(Options { arguments: vec!["--no-nvme".into()], ..Options::default() });
     let ns = namespace(&node).await;
-    let (name, value) = ("n".repeat(64), "v".repeat(960));
+    let name = "n".repeat(64);
+    let value = "v".repeat(960);
     assert_eq!(note(&ns, &name, None).await, None);
     assert_eq!(note(&ns, &name, Some(&value)).await.as_ref(), Some(&value));
     assert_eq!(note(&ns, "empty", Some("")).await.as_deref(), Some(""));
@@ -32,7 +33,8 @@ async fn the_first_value_of_a_note_survives_a_crash_without_nvme() {
 
 #[tokio::test]
 async fn concurrent_writers_cannot_exceed_the_limits_of_notes() {
-    let (node, call) = (Node::start(Options::default()), Call::default());
+    let node = Node::start(Options::default());
+    let call = Call::default();
     let ns = namespace(&node).await;
     super::is_refused(ns.note("", Some("v"), &call).await, ErrorKind::InvalidArgument);
     super::is_refused(ns.note(&"n".repeat(65), Some("v"), &call).await, ErrorKind::InvalidArgument);
@@ -53,7 +55,8 @@ async fn concurrent_writers_cannot_exceed_the_limits_of_notes() {
 
 #[tokio::test]
 async fn a_note_is_no_session_and_ends_with_its_weights_or_its_namespace() {
-    let (node, call) = (Node::start(Options::default()), Call::default());
+    let node = Node::start(Options::default());
+    let call = Call::default();
     let old = namespace(&node).await;
     note(&old, "owner", Some("a")).await;
     let page = old.sessions().list_page(&ListSessions::default(), &Default::default(), 0, &call).await.unwrap();

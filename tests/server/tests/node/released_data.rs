@@ -113,8 +113,8 @@ impl Fixture {
     }
 
     async fn wait_for_ownership(&self, wanted: &str) {
-        let (client, began) =
-            (self.node.client_with(|config| config.token = Some(DEFAULT_TOKEN.to_owned())).await, Instant::now());
+        let client = self.node.client_with(|config| config.token = Some(DEFAULT_TOKEN.to_owned())).await;
+        let began = Instant::now();
         loop {
             let ownership = client.admin().archive(&Call::default()).await.map(|status| status.ownership);
             if ownership.as_ref().is_ok_and(|ownership| ownership == wanted) {
@@ -163,7 +163,8 @@ impl Fixture {
     }
 
     async fn compare_block(&self, namespace: &Namespace, key: &str, block: &Value, source: Source) {
-        let (parts, owned) = (parts(key, block), Bytes::from(key.to_owned()));
+        let parts = parts(key, block);
+        let owned = Bytes::from(key.to_owned());
         let items: Vec<_> = parts.iter().map(|part| GetItem::part(owned.clone(), part.group, part.rank)).collect();
         for (got, part) in namespace.get(&items, None, &Call::default()).await.unwrap().iter().zip(&parts) {
             assert!(got.is_hit() && got.data == part.data, "{}: {key} is {} ({:?})", self.case, got.status, got.reason);
@@ -177,7 +178,9 @@ impl Fixture {
     }
 
     async fn compare_session(&self, namespace: &Namespace, of_namespace: &Value, id: &str, source: Source) {
-        let (expected, sessions, call) = (&of_namespace["sessions"][id], namespace.sessions(), Call::default());
+        let expected = &of_namespace["sessions"][id];
+        let sessions = namespace.sessions();
+        let call = Call::default();
         let info = sessions.get(id, &call).await.unwrap_or_else(|e| panic!("{}: {e}", self.case));
         let tokens = sessions.tokens_all(id, &call).await.unwrap();
         let as_text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
@@ -233,10 +236,12 @@ impl Fixture {
             assert!(namespace.put(&put, &call).await.unwrap().iter().all(PartOutcome::is_kept), "{}", self.case);
             self.expected[at]["blocks"]["more"] = block;
             if !talk.is_null() {
-                let (sessions, from_block) = (namespace.sessions(), keys.len() as u64);
+                let sessions = namespace.sessions();
+                let from_block = keys.len() as u64;
                 sessions.fork("talk", "more", None, &call).await.unwrap();
                 sessions.open("more", &OpenSession::default(), &call).await.unwrap();
-                let (keys, token_ids) = (vec!["more".into()], vec![1, 2, 3, 4]);
+                let keys = vec!["more".into()];
+                let token_ids = vec![1, 2, 3, 4];
                 let append = Append { from_block, keys, from_token: 4 * from_block, token_ids, content: Vec::new() };
                 sessions.append("more", &append, &call).await.unwrap();
             }
@@ -326,7 +331,8 @@ async fn the_idle_sessions_of_every_release_return_whole_and_take_more() {
 #[tokio::test]
 async fn the_owner_of_a_released_archive_keeps_it_and_another_cluster_only_reads() {
     for case in cases(&["owned"]) {
-        let (mut owner, mut other) = (Fixture::unpack(&case), Fixture::unpack(&case));
+        let mut owner = Fixture::unpack(&case);
+        let mut other = Fixture::unpack(&case);
         let claims = |of: &Fixture| of.heartbeats().iter().map(|beat| beat["claim"].clone()).collect::<Vec<_>>();
         let released = claims(&owner);
         assert_eq!(released.len(), 1, "{case} must have one term");
@@ -450,7 +456,8 @@ async fn a_kill_or_a_power_cut_during_the_migration_loses_nothing() {
 async fn an_unfinished_copy_of_an_arena_file_is_made_again() {
     let mut fixture = Fixture::unpack("0.1.0/memory-only");
     fixture.restore_dram();
-    let (first, copy) = (fixture.arena().join("arena-0000.slots"), fixture.arena().join("arena-65535.slots"));
+    let first = fixture.arena().join("arena-0000.slots");
+    let copy = fixture.arena().join("arena-65535.slots");
     fs::copy(first, &copy).unwrap();
     fixture.start();
     fixture.compare().await;
@@ -461,7 +468,8 @@ async fn an_unfinished_copy_of_an_arena_file_is_made_again() {
 async fn a_folder_of_the_first_release_waits_for_its_disk_and_its_index() {
     for (missing, reason) in [("nvme", "mount its disk"), ("nvme/index", "has segments and no index")] {
         let mut fixture = Fixture::unpack("0.1.0/stopped");
-        let (path, aside) = (fixture.node.data_dir().join(missing), fixture.node.beside("unmounted"));
+        let path = fixture.node.data_dir().join(missing);
+        let aside = fixture.node.beside("unmounted");
         fs::rename(&path, &aside).unwrap();
         fs::create_dir(&path).unwrap();
         let refusal = fixture.node.try_restart().unwrap_err();

@@ -66,7 +66,8 @@ fn a_value_without_its_unit_is_questioned_with_the_line_that_sets_it() {
 async fn sizes_that_are_no_multiple_of_a_page_keep_their_blocks_through_restarts() {
     let nvme = "segment_bytes = '17.1MB'".into();
     let mut node = Node::start(Options { dram_bytes: 100_000_001, nvme_bytes: 70_000_003, nvme, ..Options::default() });
-    let (keys, layout) = (payload::prefix(1, 20), layouts::any_size(1 << 20));
+    let keys = payload::prefix(1, 20);
+    let layout = layouts::any_size(1 << 20);
     store(&namespace(&node.client().await, &layout).await, &keys, 1 << 20, Durability::Durable).await;
     node.kill();
     node.restart();

@@ -15,8 +15,8 @@ const MAX_BYTES: usize = 20_000;
 /// Stores blocks of random sizes, and restarts the node so that they are only on NVMe.
 async fn on_nvme(codec: &str, sections: String, random: &mut StdRng) -> (Node, Namespace, Vec<(Bytes, Bytes)>) {
     let nvme = format!("warm_bytes_per_s = 0\npromote_at_use = 0\ncodec = {codec:?}");
-    let (mut node, layout) =
-        (Node::start(Options { nvme, sections, ..Options::default() }), layouts::any_size(MAX_BYTES as u64));
+    let mut node = Node::start(Options { nvme, sections, ..Options::default() });
+    let layout = layouts::any_size(MAX_BYTES as u64);
     let block = |key: Bytes| (key.clone(), payload::block(&key, random.random_range(100..=MAX_BYTES)));
     let stored = Vec::from_iter(payload::prefix(1, 500).into_iter().map(block));
     let blocks = stored.iter().cloned().map(|(key, bytes)| PutBlock::of(key, bytes)).collect();
@@ -57,7 +57,8 @@ async fn any_selection_of_small_parts_comes_back_as_it_was_stored_and_past_dram(
     for (codec, sections) in
         [("raw", String::new()), ("auto", String::new()), ("auto", format!("[encryption]\nkey_file = {key:?}\n"))]
     {
-        let ((_node, ns, stored), mut parts) = (on_nvme(codec, sections, &mut random).await, 0);
+        let (_node, ns, stored) = on_nvme(codec, sections, &mut random).await;
+        let mut parts = 0;
         for _ in 0..10 {
             // Runs of neighbours, which can overlap.
             let longest = random.random_range(1..60);
@@ -101,10 +102,12 @@ async fn a_burst_beyond_the_queue_of_writes_reaches_nvme_afterwards() {
 #[tokio::test]
 async fn a_full_tier_evicts_a_whole_batch_of_small_parts_for_one_sync() {
     const PART_BYTES: usize = 8 << 10;
-    let (nvme_bytes, nvme) = (64 << 20, "warm_bytes_per_s = 0\ncodec = \"raw\"".into());
-    let (mut node, layout) =
-        (Node::start(Options { nvme_bytes, nvme, ..Options::default() }), layouts::plain(PART_BYTES as u64));
-    let (ns, call) = (super::namespace(&node.client().await, &layout).await, Call::default());
+    let nvme_bytes = 64 << 20;
+    let nvme = "warm_bytes_per_s = 0\ncodec = \"raw\"".into();
+    let mut node = Node::start(Options { nvme_bytes, nvme, ..Options::default() });
+    let layout = layouts::plain(PART_BYTES as u64);
+    let ns = super::namespace(&node.client().await, &layout).await;
+    let call = Call::default();
     for prefix in 0..100 {
         let put = super::put_of(&payload::prefix(prefix, 64), PART_BYTES, Durability::Cached);
         ns.put(&Put { retention: Retention::Keep, ..put }, &call).await.unwrap();

@@ -23,7 +23,9 @@ async fn namespace(node: &Node) -> Namespace {
 }
 
 async fn add_session(ns: &Namespace, n: u64, durability: Durability) {
-    let (id, call, keys) = (n.to_string(), Call::default(), payload::prefix(n, BLOCKS));
+    let id = n.to_string();
+    let call = Call::default();
+    let keys = payload::prefix(n, BLOCKS);
     let open = OpenSession { durability: Some(durability), ..OpenSession::default() };
     ns.sessions().open(&id, &open, &call).await.unwrap();
     store(ns, &keys, BYTES, Durability::Cached).await;
@@ -33,7 +35,8 @@ async fn add_session(ns: &Namespace, n: u64, durability: Durability) {
 
 /// Stores durable sessions, and deletes all but the last `kept`, whose blocks are in the last segments.
 async fn keep_last_sessions(node: &Node, all: u64, kept: u64) {
-    let (ns, call) = (namespace(node).await, Call::default());
+    let ns = namespace(node).await;
+    let call = Call::default();
     for n in (0..all).rev() {
         add_session(&ns, n, Durability::Durable).await;
     }
@@ -89,7 +92,8 @@ async fn a_smaller_nvme_tier_gives_its_files_back_and_keeps_encrypted_sessions_t
     assert_eq!(segment_bytes(&node), 64 * MIB);
     sessions_are_whole(&node, 3).await;
 
-    let (ns, call) = (namespace(&node).await, Call::default());
+    let ns = namespace(&node).await;
+    let call = Call::default();
     let more = ns.put(&put_of(&payload::prefix(99, 40), BYTES, Durability::Durable), &call).await.unwrap();
     let full = kvkeep_client::ErrorKind::Refused(ErrorKind::Full);
     assert!(more.iter().any(|part| matches!(part, kvkeep_client::PartOutcome::Refused(e) if e.kind() == full)));
@@ -116,7 +120,8 @@ async fn the_nvme_tier_shrinks_only_to_a_size_that_was_set_and_holds_all_durable
 
     node.options_mut().nvme_bytes = 64 * MIB;
     let refusal = node.try_restart().unwrap_err();
-    let (durable, smallest) = (size_in(&refusal, "durable"), size_in(&refusal, "smallest"));
+    let durable = size_in(&refusal, "durable");
+    let smallest = size_in(&refusal, "smallest");
     assert!(durable == 71 * MIB && smallest < 80 * MIB, "{refusal}");
     assert_eq!(segment_bytes(&node), before);
     node.options_mut().nvme_bytes = smallest - MIB;
@@ -131,7 +136,9 @@ async fn the_nvme_tier_shrinks_only_to_a_size_that_was_set_and_holds_all_durable
 async fn a_dram_tier_that_is_too_small_for_a_durable_part_is_refused() {
     const LARGE: usize = 10 << 20;
     let mut node = Node::start(Options::default());
-    let (ns, keys, call) = (namespace(&node).await, payload::prefix(1, 2), Call::default());
+    let ns = namespace(&node).await;
+    let keys = payload::prefix(1, 2);
+    let call = Call::default();
     store(&ns, &keys[..1], LARGE, Durability::Durable).await;
     store(&ns, &keys[1..], LARGE, Durability::Cached).await;
     node.terminate().await;

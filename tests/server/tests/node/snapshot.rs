@@ -26,7 +26,9 @@ async fn restart(node: &mut Node) -> (Namespace, bool) {
 /// Returns a stopped node with a durable prefix of 300 blocks, and a cached one of 200.
 async fn stopped() -> (Node, Vec<Bytes>, Vec<Bytes>) {
     let mut node = Node::new(Options { nvme: "warm_bytes_per_s = 0".into(), ..Options::default() });
-    let (durable, cached, (ns, _)) = (payload::prefix(1, 300), payload::prefix(2, 200), restart(&mut node).await);
+    let durable = payload::prefix(1, 300);
+    let cached = payload::prefix(2, 200);
+    let (ns, _) = restart(&mut node).await;
     super::store(&ns, &durable, BYTES, Durability::Durable).await;
     super::store(&ns, &cached, BYTES, Durability::Cached).await;
     node.terminate().await;

@@ -40,7 +40,8 @@ fn put_of(keys: &[Bytes]) -> Put<MemorySlice> {
 
 /// Gets blocks into the heap, and compares the bytes of each hit.
 async fn get(ns: &Namespace, keys: &[Bytes]) -> Vec<GetResult> {
-    let (into, items) = (heap(keys.len() * BYTES), Vec::from_iter(keys.iter().cloned().map(GetItem::of)));
+    let into = heap(keys.len() * BYTES);
+    let items = Vec::from_iter(keys.iter().cloned().map(GetItem::of));
     let got = ns.get_into_region(&items, &slices(&into, keys.len()), None, &Call::default()).await.unwrap();
     for (n, key) in keys.iter().enumerate().filter(|(n, _)| got[*n].is_hit()) {
         let mut bytes = vec![0; BYTES];
@@ -78,7 +79,8 @@ async fn blocks_go_from_the_heap_to_the_heap_through_both_tiers() {
     assert_eq!(client.stats(&Call::default()).await.unwrap().counters["kvkeep_get_dram_parts_total"], BLOCKS as u64);
 
     node.terminate().await;
-    let (items, into) = ([GetItem::of(keys[0].clone())], slices(&heap(BYTES), 1));
+    let items = [GetItem::of(keys[0].clone())];
+    let into = slices(&heap(BYTES), 1);
     assert!(ns.get_into_region(&items, &into, None, &Call::default()).await.is_err());
     assert!(!maps_arena(&node), "the client keeps the memory of a server that has ended");
     node.restart();
@@ -95,7 +97,8 @@ async fn blocks_go_from_the_heap_to_the_heap_through_both_tiers() {
 async fn a_buffer_that_is_too_small_is_a_miss_and_keeps_its_bytes() {
     let node = Node::start(Options::default());
     let ns = super::namespace(&node.client().await, &layouts::any_size(BYTES as u64)).await;
-    let (keys, into) = (payload::prefix(1, 1), heap(BYTES));
+    let keys = payload::prefix(1, 1);
+    let into = heap(BYTES);
     super::store(&ns, &keys, BYTES, Durability::Cached).await;
     // SAFETY: nothing else uses the region.
     let short = [unsafe { into.slice(0, BYTES - 1) }];
@@ -123,8 +126,10 @@ async fn a_damaged_slot_is_replaced_from_nvme_for_both_kinds_of_memory() {
     assert_eq!(tiers(&get(&ns, &keys[3..]).await), [None]);
     assert_eq!(tiers(&get(&ns, &keys[3..]).await), [Some(Tier::Nvme)]);
 
-    let (shared, mut bytes) = (Region::new(BYTES).unwrap(), vec![0; BYTES]);
-    let (items, into) = ([GetItem::of(keys[2].clone())], slices(&shared, 1));
+    let shared = Region::new(BYTES).unwrap();
+    let mut bytes = vec![0; BYTES];
+    let items = [GetItem::of(keys[2].clone())];
+    let into = slices(&shared, 1);
     assert_eq!(tiers(&ns.get_into_region(&items, &into, None, &Call::default()).await.unwrap()), [Some(Tier::Nvme)]);
     shared.read(0, &mut bytes);
     assert!(bytes == payload::block(&keys[2], BYTES));
@@ -138,7 +143,8 @@ async fn a_damaged_slot_is_replaced_from_nvme_for_both_kinds_of_memory() {
 async fn slots_that_are_reused_during_a_get_never_give_wrong_bytes() {
     let node = Node::start(Options { dram_bytes: 64 << 20, arguments: vec!["--no-nvme".into()], ..Options::default() });
     let ns = super::namespace(&node.client().await, &layouts::any_size(BYTES as u64)).await;
-    let (keys, writer) = (payload::prefix(1, 12), ns.clone());
+    let keys = payload::prefix(1, 12);
+    let writer = ns.clone();
     let removed = keys.clone();
     let writing = tokio::spawn(async move {
         for round in 2..40 {
@@ -162,7 +168,8 @@ async fn random_puts_into_full_dram_store_what_is_new_whether_or_not_the_server_
     for limits in ["", "max_mapped_bytes = \"2MiB\"\n"] {
         let node = Node::start(Options { dram_bytes: 64 << 20, limits: limits.into(), ..Options::default() });
         let ns = super::namespace(&node.client().await, &layouts::any_size(BYTES as u64)).await;
-        let (all, mut stored) = (payload::prefix(1, 80), std::collections::HashSet::new());
+        let all = payload::prefix(1, 80);
+        let mut stored = std::collections::HashSet::new();
         for _ in 0..12 {
             let count = random.random_range(2..12);
             let keys = Vec::from_iter(all.choose_multiple(&mut random, count).cloned());
@@ -185,7 +192,8 @@ async fn a_put_that_outlives_its_server_leaves_only_right_bytes() {
     for point in ["reserve.granted:2", "commit.asked:2", "commit.published:3"] {
         let environment = vec![("KVKEEP_FAILPOINT".into(), point.into())];
         let mut node = Node::start(Options { dram_bytes: 64 << 20, environment, ..Options::default() });
-        let (layout, keys) = (layouts::any_size(BYTES as u64), payload::prefix(1, 12));
+        let layout = layouts::any_size(BYTES as u64);
+        let keys = payload::prefix(1, 12);
         let ns = super::namespace(&node.client().await, &layout).await;
         let outcomes = ns.put_from(&put_of(&keys), &Call::default()).await.unwrap_or_default();
         let kept = outcomes.iter().take_while(|outcome| outcome.is_kept()).count();

@@ -53,8 +53,8 @@ pub struct Disasters {
 impl Disasters {
     /// A new server on an empty archive.
     pub fn new(world: &Arc<World>, archive: &Arc<SimArchive>) -> Self {
-        let (server, (acknowledged, calls)) =
-            (LoneServer::start(world, archive, DataFolder::empty(MemberId(1)), 0), Default::default());
+        let server = LoneServer::start(world, archive, DataFolder::empty(MemberId(1)), 0);
+        let (acknowledged, calls) = Default::default();
         Self {
             world: Arc::clone(world),
             archive: Arc::clone(archive),
@@ -168,7 +168,8 @@ impl Disasters {
     }
 
     async fn read(&self, server: &LoneServer, at: usize, is_owner: bool) -> Checked<kvkeep_core::Result<Conversation>> {
-        let (id, read) = (CONVERSATIONS[at].0, server.read(CONVERSATIONS[at].0).await);
+        let id = CONVERSATIONS[at].0;
+        let read = server.read(CONVERSATIONS[at].0).await;
         self.world.log(|| format!("read {id} -> {:?}", read.as_ref().map_err(ToString::to_string)));
         let mut acknowledged = self.acknowledged[at].lock();
         let is_allowed = match &read {
@@ -239,7 +240,8 @@ impl Disasters {
     /// Ends all faults, and accepts the reported losses. Afterwards, everything must be readable and archived.
     async fn settle(&self) -> Checked {
         self.archive.storage.set_faults(StoreFaults::default());
-        let (lifecycle, until) = (&self.server.lifecycle, self.world.now() + 2 * PATIENCE);
+        let lifecycle = &self.server.lifecycle;
+        let until = self.world.now() + 2 * PATIENCE;
         self.wait_for("the server owns the archive", || lifecycle.ownership.is_owner()).await?;
         while self.world.now() < until {
             let mut is_readable = true;
@@ -269,8 +271,10 @@ impl Disasters {
 
     /// Accepts what must not change a readable conversation: the damage of its branches, and a report that a backup has brought back.
     async fn accept_harmless_losses(&self, at: usize) {
-        let (lifecycle, id) = (&self.server.lifecycle, CONVERSATIONS[at].0);
-        let (name, is_harmed) = (self.server.name(id), self.acknowledged[at].lock().is_harmed);
+        let lifecycle = &self.server.lifecycle;
+        let id = CONVERSATIONS[at].0;
+        let name = self.server.name(id);
+        let is_harmed = self.acknowledged[at].lock().is_harmed;
         let mut ids = kvkeep_lifecycle::branches::ids(&lifecycle.ports.log.table(), &name);
         ids.extend(lifecycle.census.lost_folders().contains(&self.folder_of(id)).then_some(name.id));
         for id in ids.into_iter().filter(|_| is_harmed) {
@@ -330,8 +334,10 @@ impl Disasters {
     /// Removes the last object of an idle conversation, all of them, or also its receipt. `fsck` must notice it.
     async fn lose_objects(&mut self) -> Checked {
         self.settle().await?;
-        let (at, lifecycle) = (self.world.random(CONVERSATIONS.len() as u64) as usize, &self.server.lifecycle);
-        let (id, extent) = (CONVERSATIONS[at].0, self.world.random(3));
+        let at = self.world.random(CONVERSATIONS.len() as u64) as usize;
+        let lifecycle = &self.server.lifecycle;
+        let id = CONVERSATIONS[at].0;
+        let extent = self.world.random(3);
         if self.acknowledged[at].lock().may_be_deleted() {
             return Ok(());
         }

@@ -54,7 +54,8 @@ struct LoneMachine {
 
 impl LoneMachine {
     fn apply(&self, command: SessionCommand) -> Result<SessionOutcome> {
-        let (mut data, mut writes) = (self.data.lock(), Vec::new());
+        let mut data = self.data.lock();
+        let mut writes = Vec::new();
         (data.index, data.clock_ms) =
             (data.index + 1, data.clock_ms.max(wall_clock_ms(&self.world, self.clock_error_ms)));
         let outcome = self.table.write().apply(
@@ -131,8 +132,10 @@ impl SimMachine for LoneMachine {
     ) -> Result<SessionOutcome> {
         self.data.lock().blocks.extend(digests.iter().copied().chain(text.map(|text| text.digest)));
         let acks = vec![ReplicaAck { node: self.number(), gc_epoch: self.table().gc_epoch(self.number()) }];
-        let (name, uid, weights_version, digests) =
-            (name.clone(), session.uid, HANDLE.weights_version, digests.to_vec());
+        let name = name.clone();
+        let uid = session.uid;
+        let weights_version = HANDLE.weights_version;
+        let digests = digests.to_vec();
         self.commit(SessionCommand::Append { name, uid, weights_version, from_block, digests, text, acks }).await
     }
 }
@@ -147,7 +150,8 @@ pub struct LoneServer {
 
 impl LoneServer {
     pub fn start(world: &Arc<World>, archive: &Arc<SimArchive>, data: DataFolder, clock_error_ms: i64) -> Self {
-        let (mut table, node) = (SessionTable::default(), data.member);
+        let mut table = SessionTable::default();
+        let node = data.member;
         data.sessions
             .iter()
             .try_for_each(|(key, value)| table.load(key, value))
@@ -212,8 +216,9 @@ impl LoneServer {
 
     /// Returns the token ids of a conversation. `None`: it does not exist.
     pub async fn read(&self, id: &str) -> Result<Option<Vec<u32>>> {
-        let (name, Lifecycle { calls, ports, .. }, deadline) =
-            (self.name(id), &*self.lifecycle, self.archive.deadline());
+        let name = self.name(id);
+        let Lifecycle { calls, ports, .. } = &*self.lifecycle;
+        let deadline = self.archive.deadline();
         if self.machine.world.chance(50) {
             calls.prepare_open(&name, |_| false, deadline).await?;
         }
@@ -242,7 +247,9 @@ impl LoneServer {
     }
 
     pub async fn create(&self, id: &str, ttl_ms: u64) -> Result<()> {
-        let (name, uid, weights_version) = (self.name(id), self.lifecycle.ports.new_uid(), HANDLE.weights_version);
+        let name = self.name(id);
+        let uid = self.lifecycle.ports.new_uid();
+        let weights_version = HANDLE.weights_version;
         let since = self.lifecycle.calls.prepare_open(&name, |_| false, self.archive.deadline()).await?.since;
         let declared = Declared { durability: Some(Durability::Durable), ttl_ms, ..Declared::default() };
         let open = SessionCommand::Open {
@@ -287,7 +294,9 @@ impl LoneServer {
     }
 
     pub async fn truncate(&self, id: &str, tokens: u64) -> Result<()> {
-        let (name, calls, deadline) = (self.name(id), &self.lifecycle.calls, self.archive.deadline());
+        let name = self.name(id);
+        let calls = &self.lifecycle.calls;
+        let deadline = self.archive.deadline();
         calls.before_truncation(&name, SessionCut { blocks: Some(tokens), tokens }, deadline).await?;
         let step = || async {
             let cut = SessionCut {

@@ -116,7 +116,8 @@ fn a_fixed_deadline_ends_transfers_that_make_progress() {
 
 #[test]
 fn a_serial_transfer_moves_one_piece_at_a_time() {
-    let (link, mut pieces) = (TimedLink::new(12), of_one_byte(6));
+    let link = TimedLink::new(12);
+    let mut pieces = of_one_byte(6);
     pieces.is_serial = true;
     let move_piece = |_, _| sleep(PIECE).map(Ok).boxed();
     let (result, took) = link.simulation.run(link.scheduler.run(Save, pieces, link.limit, &move_piece));

@@ -99,7 +99,8 @@ proptest! {
         parents in prop::collection::vec(any::<prop::sample::Index>(), 1..60),
         victims in any::<prop::sample::Index>(),
     ) {
-        let (mut dir, mut used) = (joined(PolicyKind::Lru, |_| false), HashMap::new());
+        let mut dir = joined(PolicyKind::Lru, |_| false);
+        let mut used = HashMap::new();
         for (n, parent) in (0..).zip(&parents) {
             put(&mut dir, &plain(), n, (parent.index(n as usize + 1) as u32).checked_sub(1), n, false);
         }
@@ -116,7 +117,9 @@ proptest! {
 
     #[test]
     fn every_gap_that_opens_or_closes_is_reported(steps in prop::collection::vec(0..12u32, 1..80)) {
-        let (mut dir, mut stored, mut gaps) = (joined(PolicyKind::Lru, |_| false), BTreeSet::new(), BTreeSet::new());
+        let mut dir = joined(PolicyKind::Lru, |_| false);
+        let mut stored = BTreeSet::new();
+        let mut gaps = BTreeSet::new();
         let parent = |n: u32| n.checked_sub(1).map(|n| n / 2);
         for n in steps {
             if stored.remove(&n) {

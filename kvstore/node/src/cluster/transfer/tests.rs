@@ -49,7 +49,8 @@ async fn a_part_in_a_clients_memory_does_not_wait_for_one_that_needs_a_slot() {
 
     // The other node sends only the first part.
     let (own, mut other) = UnixStream::pair().unwrap();
-    let (key, bytes) = (b"key", [7; 4096]);
+    let key = b"key";
+    let bytes = [7; 4096];
     let reply = v1::GetReply {
         status: v1::PartStatus::Hit.into(),
         last: true,
@@ -67,7 +68,8 @@ async fn a_part_in_a_clients_memory_does_not_wait_for_one_that_needs_a_slot() {
     let handle = Handle { namespace: NamespaceId(1), weights_version: WeightsVersion(1) };
     let id = PartId { digest: Digest::from_bytes([1; 16]), group: GroupId(0), rank: RankId(0) };
     let memory = ClientMemory { buffer: IoBuf::alloc(bytes.len()), cancel_flag: None };
-    let ((done, arrival), (later, _waiting)) = (oneshot::channel(), oneshot::channel());
+    let (done, arrival) = oneshot::channel();
+    let (later, _waiting) = oneshot::channel();
     let mut parts = vec![
         WantedPart { handle, id, span: None, why: PartUse::Relay(Key::new(key).ok(), Some(memory)), done },
         WantedPart { handle, id, span: None, why: PartUse::Store(TransferReason::Get), done: later },

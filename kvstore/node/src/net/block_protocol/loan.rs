@@ -80,7 +80,8 @@ pub async fn reserve(
 ) -> Result<ReplyWithLoan> {
     let reserve = api.reserve(call, request).await?;
     let files = files.unwrap_or_else(|| files_of(&api.blocks, call.caller.tenant));
-    let (mut ids, mut items) = (Vec::new(), Vec::new());
+    let mut ids = Vec::new();
+    let mut items = Vec::new();
     for (item, part) in (0..).zip(&reserve.answers) {
         if let Some(Answer::Slot(slot) | Answer::Upgrade(slot)) = &part.answer {
             ids.push(ReservationId(slot.reservation_id));

@@ -22,7 +22,8 @@ pub fn serve(api: &Api, hello: &ClientHello, request: v1::LocateRequest) -> Resu
     }
     get.reads = get.reads[..located.parts.len()].into();
     get.count(&api.blocks);
-    let (mut meter, mut bytes) = (get.meter(&api.telemetry), 0);
+    let mut meter = get.meter(&api.telemetry);
+    let mut bytes = 0;
     for part in &located.parts {
         let part_bytes = part.found.map_or(0, |found| u64::from(found.bytes));
         let tier = convert::tier_to_proto(Tier::Dram);

@@ -24,7 +24,8 @@ impl EscapeList {
     /// Adds the escapes of the group with this number.
     #[inline(always)]
     pub(super) fn add(&mut self, group: usize, mut mask: u64) {
-        let (mut at, end) = (self.len, self.len + mask.count_ones() as usize);
+        let mut at = self.len;
+        let end = self.len + mask.count_ones() as usize;
         loop {
             // The entries beyond `end` have no meaning.
             for number in &mut self.numbers[at..at + USUAL_ESCAPES] {
@@ -42,7 +43,8 @@ impl EscapeList {
     /// Writes the listed exponents of a batch, empties the list, and returns their number. `None`: `escapes` is too short.
     #[inline(always)]
     pub(super) fn save(&mut self, batch: &[RawGroup], escapes: &mut [u8]) -> Option<usize> {
-        let (values, numbers) = (batch.as_flattened().as_chunks::<2>().0, self.take());
+        let values = batch.as_flattened().as_chunks::<2>().0;
+        let numbers = self.take();
         for (escape, number) in escapes.get_mut(..numbers.len())?.iter_mut().zip(numbers) {
             *escape = (u16::from_le_bytes(values[usize::from(*number)]) >> 7) as u8;
         }
@@ -52,7 +54,8 @@ impl EscapeList {
     /// The reverse of [`Self::save`].
     #[inline(always)]
     pub(super) fn restore(&mut self, escapes: &[u8], batch: &mut [RawGroup]) -> Option<usize> {
-        let (values, numbers) = (batch.as_flattened_mut().as_chunks_mut::<2>().0, self.take());
+        let values = batch.as_flattened_mut().as_chunks_mut::<2>().0;
+        let numbers = self.take();
         for (escape, number) in escapes.get(..numbers.len())?.iter().zip(numbers) {
             let value = &mut values[usize::from(*number)];
             *value = (u16::from_le_bytes(*value) & 0x807f | u16::from(*escape) << 7).to_le_bytes();

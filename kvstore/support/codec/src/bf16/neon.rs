@@ -30,15 +30,20 @@ pub(super) fn encode<const K: usize>(
     packed: &mut [u8],
     escapes: &mut [u8],
 ) -> Option<usize> {
-    let (base, escape, bit_of) = (vdupq_n_u8(base), vdupq_n_u8((1 << K) - 1), load(&BIT_OF));
+    let base = vdupq_n_u8(base);
+    let escape = vdupq_n_u8((1 << K) - 1);
+    let bit_of = load(&BIT_OF);
     let rotate = |byte, other| vsriq_n_u8::<7>(vshlq_n_u8::<1>(byte), other);
-    let (mut list, mut count) = (EscapeList::new(), 0);
+    let mut list = EscapeList::new();
+    let mut count = 0;
     for (batch, packed) in groups.chunks(BATCH).zip(packed.chunks_mut(BATCH * packed_bytes(K))) {
         for (number, (group, packed)) in batch.iter().zip(packed.chunks_exact_mut(packed_bytes(K))).enumerate() {
             let mut codes = [escape; 4];
             for (quarter, values) in group.chunks_exact(2 * QUARTER).enumerate() {
-                let (a, b) = (load(values), load(&values[QUARTER..]));
-                let (low, high) = (vuzp1q_u8(a, b), vuzp2q_u8(a, b));
+                let a = load(values);
+                let b = load(&values[QUARTER..]);
+                let low = vuzp1q_u8(a, b);
+                let high = vuzp2q_u8(a, b);
                 store(&mut packed[quarter * QUARTER..], rotate(low, high));
                 codes[quarter] = vminq_u8(vsubq_u8(rotate(high, low), base), escape);
             }
@@ -64,22 +69,27 @@ pub(super) fn decode<const K: usize>(
     escapes: &[u8],
     groups: &mut [RawGroup],
 ) -> Option<usize> {
-    let (base, bit_of) = (vdupq_n_u8(base), load(&BIT_OF));
+    let base = vdupq_n_u8(base);
+    let bit_of = load(&BIT_OF);
     // Value `n` gets the byte of a plane that has bit `n`, and then tests this bit.
     let byte_of: [u8; VALUES] = from_fn(|n| (n / 8) as u8);
     let rotate = |byte, other| vsliq_n_u8::<7>(vshrq_n_u8::<1>(byte), other);
-    let (mut list, mut count) = (EscapeList::new(), 0);
+    let mut list = EscapeList::new();
+    let mut count = 0;
     for (batch, packed) in groups.chunks_mut(BATCH).zip(packed.chunks(BATCH * packed_bytes(K))) {
         for (number, (group, packed)) in batch.iter_mut().zip(packed.chunks_exact(packed_bytes(K))).enumerate() {
             let planes = planes::<K>(packed);
             for (quarter, values) in group.chunks_exact_mut(2 * QUARTER).enumerate() {
-                let (mut codes, byte_of) = (vdupq_n_u8(0), load(&byte_of[quarter * QUARTER..]));
+                let mut codes = vdupq_n_u8(0);
+                let byte_of = load(&byte_of[quarter * QUARTER..]);
                 for plane in planes.into_iter().rev() {
                     let minus_one = vtstq_u8(vqtbl1q_u8(vreinterpretq_u8_u64(vdupq_n_u64(plane)), byte_of), bit_of);
                     codes = vsubq_u8(vaddq_u8(codes, codes), minus_one);
                 }
-                let (rest, exponents) = (load(&packed[quarter * QUARTER..]), vaddq_u8(codes, base));
-                let (low, high) = (rotate(rest, exponents), rotate(exponents, rest));
+                let rest = load(&packed[quarter * QUARTER..]);
+                let exponents = vaddq_u8(codes, base);
+                let low = rotate(rest, exponents);
+                let high = rotate(exponents, rest);
                 store(values, vzip1q_u8(low, high));
                 store(&mut values[QUARTER..], vzip2q_u8(low, high));
             }

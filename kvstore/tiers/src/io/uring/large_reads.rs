@@ -46,7 +46,9 @@ mod tests {
 
     /// The number of reads in each round of a drive that ends all running reads at once.
     fn rounds(count: usize, mib: usize) -> Vec<usize> {
-        let (mut reads, mut started, mut rounds) = (LargeReads::new(), Vec::new(), Vec::new());
+        let mut reads = LargeReads::new();
+        let mut started = Vec::new();
+        let mut rounds = Vec::new();
         (0..count).for_each(|number| reads.push(number, mib << 20));
         while let running @ [_, ..] = &Vec::from_iter(std::iter::from_fn(|| reads.start()))[..] {
             running.iter().for_each(|_| reads.end(mib << 20));

@@ -63,11 +63,13 @@ pub fn open(file: File) -> Result<Reader> {
     let mut pieces = Pieces { from: BufReader::new(&file), at: 0, sum: crc32fast::Hasher::new() };
     let (_, json) = pieces.next::<16>()?;
     let header: OldHeader = serde_json::from_slice(&json).map_err(|e| damaged(0).with("why", e))?;
-    let (blocks, tokens) = (header.session.positions, header.session.tokens);
+    let blocks = header.session.positions;
+    let tokens = header.session.tokens;
     within_limits(blocks, tokens)?;
     let mut contents = Contents { manifest: manifest(header), token_ids: Vec::new(), offsets: Vec::new() };
     loop {
-        let (at, sum_before) = (pieces.at, pieces.sum.clone().finalize());
+        let at = pieces.at;
+        let sum_before = pieces.sum.clone().finalize();
         let (kind, body) = pieces.next::<8>()?;
         let is_right = match kind {
             END => body.ends_with(&sum_before.to_le_bytes()) && contents.manifest.blocks.len() as u64 == blocks,
@@ -119,7 +121,8 @@ impl Contents {
         match kind {
             1 => self.token_ids.extend(body.get(8..)?.as_chunks().0.iter().map(|id| u32::from_le_bytes(*id))),
             2 => {
-                let (first_token, tokens) = (body.try_get_u64_le().ok()?, body.try_get_u32_le().ok()?);
+                let first_token = body.try_get_u64_le().ok()?;
+                let tokens = body.try_get_u32_le().ok()?;
                 self.manifest.content.push(Content { first_token, tokens, id: KeyArg(body) });
             }
             3 => {
@@ -129,7 +132,8 @@ impl Contents {
                 self.manifest.blocks.push(Block { key, missing, parts: Vec::new() });
             }
             4 => {
-                let (group, rank) = (body.try_get_u16_le().ok()?, body.try_get_u16_le().ok()?);
+                let group = body.try_get_u16_le().ok()?;
+                let rank = body.try_get_u16_le().ok()?;
                 let part = Part { group, rank, bytes: body.len() as u64, crc32: crc32fast::hash(&body) };
                 self.manifest.blocks.last_mut()?.parts.push(part);
                 self.offsets.push(at + 4);
@@ -156,7 +160,8 @@ impl Pieces<'_> {
         let mut piece = vec![0; N];
         self.from.read_exact(&mut piece).map_err(|e| unreadable(e).with("at_byte", at))?;
         let mut numbers = &piece[N - 8..];
-        let (kind, length) = (numbers.get_u32_le(), numbers.get_u32_le() as usize);
+        let kind = numbers.get_u32_le();
+        let length = numbers.get_u32_le() as usize;
         if length as u64 > MAX_PART_BYTES + 4 {
             return Err(damaged(at));
         }

@@ -22,7 +22,9 @@ async fn a_power_cut_loses_the_blocks_of_a_cached_session_but_not_of_a_persisten
             Err(why) => return kvkeep_tests::skipped(why),
         };
         node.restart();
-        let (ns, keys, call) = (namespace(&node).await, payload::prefix(1, 40), Call::default());
+        let ns = namespace(&node).await;
+        let keys = payload::prefix(1, 40);
+        let call = Call::default();
         ns.sessions().open("a", &OpenSession::default().with_kind(kind), &call).await.unwrap();
         store(&ns, &keys[..20], BYTES, Durability::Cached).await;
         append(&ns, "a", 0, &keys[..20]).await.unwrap();
@@ -42,7 +44,8 @@ async fn a_power_cut_loses_the_blocks_of_a_cached_session_but_not_of_a_persisten
 #[tokio::test]
 async fn the_kind_and_the_attributes_of_a_session_do_not_displace_each_other() {
     let node = Node::start(Options::default());
-    let (sessions, call) = (namespace(&node).await.sessions(), Call::default());
+    let sessions = namespace(&node).await.sessions();
+    let call = Call::default();
     let of = |user: &str| OpenSession { attributes: [("user".into(), user.into())].into(), ..OpenSession::default() };
     for (id, open, kind, user) in [
         ("a", of("ada"), SessionKind::Cached, "ada"),
@@ -64,7 +67,9 @@ async fn the_kind_and_the_attributes_of_a_session_do_not_displace_each_other() {
 #[tokio::test]
 async fn a_diverging_conversation_leaves_the_token_ids_in_a_branch() {
     let node = Node::start(Options::default());
-    let (sessions, call, mut options) = (namespace(&node).await.sessions(), Call::default(), SaveOptions::default());
+    let sessions = namespace(&node).await.sessions();
+    let call = Call::default();
+    let mut options = SaveOptions::default();
     options.open = persistent();
     let save = async |ids| sessions.save("a", &Conversation::new(ids, Vec::new(), 16), &options, &call).await.unwrap();
     save(vec![1, 2, 3]).await;

@@ -38,7 +38,8 @@ impl Evidence {
         let used = with_neighbours(self.used, decay);
         let expected = with_neighbours(std::array::from_fn(|k| self.at_risk[k] * hazards[k]), decay);
         std::array::from_fn(|k| {
-            let (excess, chance) = (used[k] - expected[k], doubt.threshold * used[k].midpoint(expected[k]));
+            let excess = used[k] - expected[k];
+            let chance = doubt.threshold * used[k].midpoint(expected[k]);
             if excess.powi(2) <= chance {
                 return hazards[k];
             }
@@ -50,7 +51,9 @@ impl Evidence {
 
 /// Adds all other counts to each one, weighted by `decay` to the power of their distance.
 fn with_neighbours(counts: [f64; BUCKETS], decay: f64) -> [f64; BUCKETS] {
-    let (mut sums, mut younger, mut older) = (counts, 0.0, 0.0);
+    let mut sums = counts;
+    let mut younger = 0.0;
+    let mut older = 0.0;
     for (up, down) in (0..BUCKETS).zip((0..BUCKETS).rev()) {
         sums[up] += younger;
         sums[down] += older;

@@ -84,7 +84,7 @@ fn structs() -> HashMap<String, Vec<Setting>> {
     let mut found = HashMap::new();
     for file in [
         "archive/src/config.rs",
-        "crypto/src/master_keys.rs",
+        "support/crypto/src/master_keys.rs",
         "node/src/config/mod.rs",
         "node/src/config/limits.rs",
         "node/src/config/rdma.rs",

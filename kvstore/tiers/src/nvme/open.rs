@@ -151,7 +151,7 @@ impl NvmeStore {
         let record = DeviceRecord { mark: opening.last, ..record };
         let unflushed = UnflushedPuts::at_open(&index, record)?;
         let mut changes = vec![record.to_change()];
-        changes.extend(unflushed.map(UnflushedPuts::to_change));
+        changes.extend(unflushed.to_change());
         index.write(&changes)?;
         if config.skipped_sync != Some(SyncReason::OpenSync) {
             index.sync()?;

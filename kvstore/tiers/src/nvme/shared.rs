@@ -45,7 +45,7 @@ pub(crate) struct NvmeShared {
     pub growth: Semaphore,
     /// The device record after the open. Its mark is the last sequence of an earlier run.
     pub opened: DeviceRecord,
-    unflushed: Option<UnflushedPuts>,
+    unflushed: UnflushedPuts,
     next: AtomicU64,
     mark: AtomicU64,
     poison: OnceLock<String>,
@@ -120,7 +120,7 @@ impl NvmeShared {
 
     /// Whether a power cut may have left other bytes at the place of a part.
     pub fn may_be_lost(&self, entry: &IndexEntry) -> bool {
-        entry.meta.durability != Durability::Durable && self.unflushed.is_some_and(|puts| puts.contains(entry.sequence))
+        entry.meta.durability != Durability::Durable && self.unflushed.contains(entry.sequence)
     }
 
     pub fn new(
@@ -129,7 +129,7 @@ impl NvmeShared {
         index: PartIndex,
         space: SegmentSpace,
         opened: DeviceRecord,
-        unflushed: Option<UnflushedPuts>,
+        unflushed: UnflushedPuts,
         lock: Option<File>,
     ) -> Self {
         let now = (config.clock)();

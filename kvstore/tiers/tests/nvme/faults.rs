@@ -193,6 +193,33 @@ async fn a_bit_that_flipped_on_the_device_is_corruption_and_its_extent_stays_out
 }
 
 #[tokio::test]
+async fn damage_is_reported_for_the_parts_of_every_run_that_stopped_cleanly() {
+    let mut rig = Rig::new(1, 1);
+    let mut stored = Vec::new();
+    for (n, is_clean) in (1..).zip([true, false, true, false, false, true, false]) {
+        let store = rig.open();
+        let block = part(n, 1, 20_000, Durability::Cached);
+        let place = block.put(&store).await.unwrap();
+        stored.push((block, place, is_clean));
+        if is_clean {
+            store.close().await.unwrap();
+        }
+        rig.kill(store, 1);
+    }
+    let store = rig.open();
+    let segment = rig.first_segment();
+    for (block, place, is_clean) in stored {
+        block.must_read(&store, place).await;
+        let at = rig.disk.contents(&segment).windows(16).position(|bytes| *bytes == block.bytes[..16]).unwrap();
+        rig.disk.flip_bit(&segment, at as u64 * 8);
+        match (block.get(&store, place).await, is_clean) {
+            (ReadResult::Corrupt(_), true) | (ReadResult::Stale, false) => {}
+            (read, _) => panic!("the part of run {} is {read:?}", block.meta.index),
+        }
+    }
+}
+
+#[tokio::test]
 async fn a_flipped_bit_behind_a_small_payload_harms_nobody() {
     let rig = Rig::new(2, 1);
     let store = rig.open();

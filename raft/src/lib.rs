@@ -10,8 +10,7 @@
 //! If a proposal returns `Ok`, a majority of the voters has the command in its synced log, and the state machine of this
 //! node has applied it. No crash and no power cut of this node can revert it.
 //!
-//! A node without a cluster uses the same code, with one voter per group and [`NoTransport`]. `examples/three_members.rs`
-//! runs three members in one process.
+//! A node without a cluster uses the same code, with one voter per group and [`NoTransport`].
 //!
 //! ```
 //! use std::sync::Arc;

@@ -15,7 +15,7 @@ use super::units::Unit::{self, Bytes, BytesPerSecond, Count, Dollars, Number, Se
 
 /// Seconds of a day.
 pub const DAY_SECONDS: f64 = 86_400.0;
-/// Memory of the directory for one block, in bytes. The example `directory_cost` measures it.
+/// Memory of the directory for one block, in bytes.
 const DIRECTORY_BYTES: f64 = 122.0;
 
 /// The origin of the simulated figures of each [`Side`].

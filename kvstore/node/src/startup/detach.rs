@@ -4,8 +4,7 @@
 //! page tables, which is slow in an engine with hundreds of GiB of mapped memory.
 //!
 //! vLLM binds its worker to one processor, and kills it with all its children at every stop. A private server must outlive
-//! that, and uses all processors of its container: confined to the worker's, it answered one lookup in six too late
-//! (`PROFILE=release ops/dev/run --script tests/engines/bench.py busy_host`).
+//! that, and uses all processors of its container: confined to the worker's, it answered one lookup in six too late.
 
 use std::fs;
 use std::io;

@@ -1,5 +1,5 @@
 //! Copies memory that is not read again soon. A plain store first waits for the line that it overwrites, so non-temporal stores, which
-//! bypass the cache, can be 1.7 times as fast (`arena_cost`).
+//! bypass the cache, can be 1.7 times as fast.
 
 /// Shorter copies are left to the C library.
 pub const MIN_STREAM_COPY_BYTES: usize = 4 * 1024;

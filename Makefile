@@ -243,7 +243,7 @@ bench-archive: build ## Measure the archive with a real S3 server (installs MinI
 
 .PHONY: bench-pace
 bench-pace: build ## Compare KVKeep with other stores in vLLM on a simulated H100 (installs 7 GB)
-	@$(SCRIPT) tests/engines/bench_pace.py $(ARGS)
+	@$(SCRIPT) bench/engines/bench_pace.py $(ARGS)
 
 .PHONY: bench-idle
 bench-idle: build ## Measure a node with a million idle sessions in a real S3 server (installs MinIO, takes an hour, and three files for each session)

@@ -149,6 +149,6 @@ def test_the_engine_runs_even_if_no_time_is_left_and_its_failure_fails_the_run(p
 
 
 def test_every_run_starts_vllm_and_may_not_skip_it():
-    file = "tests/engines/test_vllm_restart.py"
+    file = "tests/engines/vllm/test_vllm_restart.py"
     assert [suite.run for suite in SUITES if suite.share is None] == [f"ops/dev/run {file}"]
     assert [name for name in skip_list.listed() if name.startswith(file)] == []

@@ -1,4 +1,4 @@
-"""`kvkeep serve MODEL --conversations` with the real llama-server. tests/engines/test_vllm_gateway.py has vLLM."""
+"""`kvkeep serve MODEL --conversations` with the real llama-server. tests/engines/vllm/test_vllm_gateway.py has vLLM."""
 
 import io
 import json

@@ -166,7 +166,7 @@ def groups(root: Path, tests: Sequence[RandomTest]) -> list[Group]:
     transformers = take("tests/engines/test_transformers*")
     # This one runs the others again in a process of its own.
     transformers.append(
-        RandomTest("tests/engines/test_transformers_alone.py", "test_the_newest_release_passes_too", "")
+        RandomTest("tests/engines/transformers/test_transformers_alone.py", "test_the_newest_release_passes_too", "")
     )
     operator = "ops/dev/with-s3 ops/dev/run --script tests/procedures/main.py --s3 --jobs 1 --seeds 2 --seed $KVKEEP_SEED"
     return [
@@ -180,8 +180,8 @@ def groups(root: Path, tests: Sequence[RandomTest]) -> list[Group]:
         Nextest("rust-servers", 5, "ops/dev/rust", tests=take("tests/*.rs", "ops/ctl/tests/*.rs")),
         Nextest("rust", 3, "ops/dev/rust", tests=take("*.rs")),
         # Its checks of the totals allow for one sequence in 20 that ends vLLM alone.
-        engine("vllm-alone", 4, "KVKEEP_ROUNDS=20", take("tests/engines/test_vllm_alone.py")),
-        engine("vllm-kills", 3, "KVKEEP_TEST_CRASHES=6", take("tests/engines/test_vllm_crash.py")),
+        engine("vllm-alone", 4, "KVKEEP_ROUNDS=20", take("tests/engines/vllm/test_vllm_alone.py")),
+        engine("vllm-kills", 3, "KVKEEP_TEST_CRASHES=6", take("tests/engines/vllm/test_vllm_crash.py")),
         engine("transformers", 3, "", transformers),
         engine("engines", 5, "", take("tests/engines/*")),
         LlamaAlone("llama-alone", 2, "ops/dev/run", tests=llama_alone),

@@ -1,6 +1,6 @@
 """Compares the source code of an engine with what its connector uses: imported names, methods that the engine calls, and attributes.
 
-The code is parsed and not imported. So releases that cannot run on this machine can be checked, too (tests/engines/test_releases.py).
+The code is parsed and not imported. So releases that cannot run on this machine can be checked, too (tests/engines/common/test_releases.py).
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ use serde::Deserialize;
 /// The largest file with tensors, which are all held in memory.
 const MAX_FILE: ByteSize = ByteSize::gib(4);
 
-/// The first line of a file that `tests/engines/dump_kv.py` writes. Queries, keys and values of each layer follow.
+/// The first line of a file that `bench/engines/dump_kv.py` writes. Queries, keys and values of each layer follow.
 #[derive(Clone, Copy, Debug, Deserialize)]
 pub struct TensorShape {
     /// Tokens of each tensor.
@@ -46,7 +46,7 @@ impl Activations {
         Self { name: "synthetic".into(), shape, layers: (0..8).map(layer).collect() }
     }
 
-    /// Reads a file of `tests/engines/dump_kv.py`.
+    /// Reads a file of `bench/engines/dump_kv.py`.
     pub fn read(path: &Path) -> anyhow::Result<Self> {
         let file = std::fs::metadata(path)?;
         ensure!(file.is_file() && file.len() <= MAX_FILE.0, "it must be a regular file of at most {MAX_FILE}");

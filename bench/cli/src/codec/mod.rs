@@ -26,7 +26,7 @@ const BLOCK_TOKENS: usize = 64;
 /// Flags of `kvkeep-bench codec`.
 #[derive(Args, Clone, Debug, Serialize)]
 pub struct CodecCommand {
-    /// Also measure the KV cache of a real model, from a file of tests/engines/dump_kv.py. The flag can be repeated
+    /// Also measure the KV cache of a real model, from a file of bench/engines/dump_kv.py. The flag can be repeated
     #[arg(long, value_name = "FILE")]
     data: Vec<PathBuf>,
     /// Size of a part

@@ -1,6 +1,6 @@
 """Tests the storage backend for SGLang's HiCache with a real `kvkeepd`, SGLang's own factory and its host pools.
 
-ops/dev/run tests/engines/test_sglang.py        -k NAME selects a test
+ops/dev/run tests/engines/sglang/test_sglang.py        -k NAME selects a test
 """
 
 from __future__ import annotations

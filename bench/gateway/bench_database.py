@@ -1,6 +1,6 @@
 """Measures the CPU time and the space of stored conversations, with an engine that answers at once.
 
-PROFILE=release ops/dev/run --script tests/gateway/bench_database.py [turns] [returns] [length] [resent] [scale] [--stores ...]
+PROFILE=release ops/dev/run --script bench/gateway/bench_database.py [turns] [returns] [length] [resent] [scale] [--stores ...]
 """
 
 import argparse

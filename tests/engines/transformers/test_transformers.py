@@ -1,6 +1,6 @@
 """Saves and restores caches of transformers with a real `kvkeepd`. The logits must be bit-identical.
 
-ops/dev/run tests/engines/test_transformers.py        -k NAME selects a test
+ops/dev/run tests/engines/transformers/test_transformers.py        -k NAME selects a test
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Tests the backend for SGLang with a server that is killed, stopped or missing. There must be misses and nothing else.
 
-ops/dev/run tests/engines/test_sglang_losses.py        -k NAME selects a test
+ops/dev/run tests/engines/sglang/test_sglang_losses.py        -k NAME selects a test
 """
 
 from __future__ import annotations

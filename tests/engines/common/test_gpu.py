@@ -1,6 +1,6 @@
 """The programs for GPUs that need PyTorch. Memory of the CPU counts as memory of a GPU (fake_gpu.py).
 
-KVKEEP_TEST_GPU=1 ops/dev/run tests/engines/test_gpu.py
+KVKEEP_TEST_GPU=1 ops/dev/run tests/engines/common/test_gpu.py
 """
 
 import contextlib
@@ -77,13 +77,13 @@ def test_vllm_finds_its_blocks_in_gpu_memory_after_a_restart(folder, server, pla
 def test_deployments_that_need_a_gpu_get_every_byte_back(server, tmp_path, monkeypatch, suite):
     # A copy must be able to outlast a step.
     monkeypatch.setenv("FAKE_CUDA_DELAY_US", "30000" if suite == "gpu_deployments" else "200")
-    run_with_vllm("0.35.0", ROOT / f"tests/engines/suites/{suite}.py", "fake_gpu", tmp_path, server)
+    run_with_vllm("0.35.0", ROOT / f"tests/engines/support/suites/{suite}.py", "fake_gpu", tmp_path, server)
 
 
 def test_vllms_default_allocation_takes_few_copies(folder, tmp_path, monkeypatch):
     monkeypatch.setenv("FAKE_CUDA_DELAY_US", "0")
     with contextlib.closing(Server(folder / "copies", dram="6GiB", nvme="off").start()) as server:
-        run_with_vllm("0.35.0", ROOT / "tests/engines/suites/gpu_copies.py", "fake_gpu", tmp_path, server)
+        run_with_vllm("0.35.0", ROOT / "tests/engines/support/suites/gpu_copies.py", "fake_gpu", tmp_path, server)
 
 
 def test_all_steps_of_the_benchmark_run_without_a_wrong_byte(folder):

@@ -1,6 +1,6 @@
 """Sends random sequences to transformers with a `PrefixStore` and alone. transformers_alone/rules.py compares them.
 
-KVKEEP_ROUNDS=2000 ops/dev/run tests/engines/test_transformers_alone.py -k random
+KVKEEP_ROUNDS=2000 ops/dev/run tests/engines/transformers/test_transformers_alone.py -k random
 """
 
 import functools

@@ -1,6 +1,6 @@
 """Runs the table of changes in docs/concepts/identity.md. The peers' columns run only with KVKEEP_TEST_PEERS=1.
 
-ops/dev/run tests/engines/test_changes.py -k "tier and yarn"
+ops/dev/run tests/engines/common/test_changes.py -k "tier and yarn"
 
 Where an engine lacks a second attention backend or quantization on CPUs, the test adds one.
 """

@@ -1,6 +1,6 @@
 """Measures the space of a chat in which every tenth answer is regenerated, after 200 and 2,000 turns.
 
-ops/dev/run --script tests/gateway/bench_space.py [--turns 2000] [--resend]
+ops/dev/run --script bench/gateway/bench_space.py [--turns 2000] [--resend]
 """
 
 import argparse

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Measures what the identity and the probe add to a second start of vLLM, and the estimate of a busy engine.
 
-PROFILE=release ops/dev/run --script tests/engines/bench_identity.py [start] [estimate]
+PROFILE=release ops/dev/run --script bench/engines/bench_identity.py [start] [estimate]
 """
 
 import functools

@@ -1,6 +1,6 @@
 """Runs LMCache's own benchmark, `lmcache bench l2`, with KVKeep and with `fs_native` in alternating pairs.
 
-    PROFILE=release ops/dev/run --script tests/engines/bench_lmcache.py [--only 2MiB-30] [--pairs N]
+    PROFILE=release ops/dev/run --script bench/engines/bench_lmcache.py [--only 2MiB-30] [--pairs N]
 
 A case is named after the size of its objects and its rounds. Each run has an empty store with default settings. KVKeep's server has
 8 GiB of DRAM, and starts three seconds before the command. The last round's bytes are compared, and keys that fail are reported.

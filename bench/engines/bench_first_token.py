@@ -1,6 +1,6 @@
 """Compares the time to first token of vLLM with KVKeep, with LMCache and with its own offloading, on a trained model.
 
-    KVKEEP_TRACES=FOLDER PROFILE=release ops/dev/run --script tests/engines/bench_first_token.py [--hours H ...] [--requests N] [--stores NAME ...]
+    KVKEEP_TRACES=FOLDER PROFILE=release ops/dev/run --script bench/engines/bench_first_token.py [--hours H ...] [--requests N] [--stores NAME ...]
 
 It replays the agent trace as beside.py does, and kills the engine after half of the requests. All stores get DRAM for a third of the
 distinct blocks. The disk has space for all of them, because vLLM's `fs` tier cannot be limited. A piece takes 15 minutes on two cores.

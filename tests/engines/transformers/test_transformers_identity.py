@@ -1,6 +1,6 @@
 """`PrefixStore` shares blocks only between equal computations: changes, adapters, media, forks and the probe.
 
-ops/dev/run tests/engines/test_transformers_identity.py        -k NAME selects a test
+ops/dev/run tests/engines/transformers/test_transformers_identity.py        -k NAME selects a test
 """
 
 from __future__ import annotations

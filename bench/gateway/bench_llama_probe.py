@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Measures by how much the probe of llama-server differs through rounding alone, and through changes (docs/concepts/identity.md).
 
-ops/dev/run --script tests/gateway/bench_llama_probe.py [MODEL ...]
+ops/dev/run --script bench/gateway/bench_llama_probe.py [MODEL ...]
 """
 
 import re

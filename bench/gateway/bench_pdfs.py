@@ -1,6 +1,6 @@
 """Compares the text and the CPU time of the gateway's PDF reader with those of pdftotext, for every PDF in a folder.
 
-    python3 tests/gateway/bench_pdfs.py FOLDER
+    python3 bench/gateway/bench_pdfs.py FOLDER
 
 It needs poppler-utils and poppler-data, and exits with 1 if a text differs or more than 5 % of the files are refused.
 A word is a run of letters and digits, or one Chinese or Japanese character. A text agrees if these shares reach 99 %:

@@ -1,7 +1,7 @@
 """Compares KVKeep with vLLM's own offloading and with LMCache. All have the same requests, DRAM and disk space.
 
-    PROFILE=release ops/dev/run --script tests/engines/bench.py beside                          all stores, four pieces of the trace, then with enough disk space (45 minutes)
-    KVKEEP_BESIDE=kvkeep,native PROFILE=release ops/dev/run --script tests/engines/bench.py beside      some stores, the first 30 requests of the first piece
+    PROFILE=release ops/dev/run --script bench/engines/bench.py beside                          all stores, four pieces of the trace, then with enough disk space (45 minutes)
+    KVKEEP_BESIDE=kvkeep,native PROFILE=release ops/dev/run --script bench/engines/bench.py beside      some stores, the first 30 requests of the first piece
 
 The requests are those of coding agents (agentic_coding.jsonl.zst in KVKEEP_TRACES), shortened to 1/16, so that a block of the trace is a block
 of the engine. In 100 requests, evictions depend much on chance, so there are four pieces, two hours apart. vLLM's `fs` tier has no limit, so there is a second comparison without

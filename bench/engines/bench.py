@@ -1,7 +1,7 @@
 """Measures vLLM on this machine's CPU, with and without KVKeep.
 
-    PROFILE=release ops/dev/run --script tests/engines/bench.py                 all parts (an hour and a half)
-    PROFILE=release ops/dev/run --script tests/engines/bench.py ttft turns      some parts; the results of the others stay in the file
+    PROFILE=release ops/dev/run --script bench/engines/bench.py                 all parts (an hour and a half)
+    PROFILE=release ops/dev/run --script bench/engines/bench.py ttft turns      some parts; the results of the others stay in the file
 
 It prints the results, and keeps them in target/engines/bench.json. The parts are in bench_speed.py, bench_faults.py (failing
 servers), bench_use.py (conversations and documents), beside.py (other stores) and busy_host.py (vLLM's own tools on a busy host).

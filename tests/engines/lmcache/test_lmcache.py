@@ -1,6 +1,6 @@
 """Tests the L2 adapter for LMCache with a real `kvkeepd`. LMCache's own factory creates it, and LMCache's own storage manager uses it.
 
-ops/dev/run tests/engines/test_lmcache.py        -k NAME selects a test
+ops/dev/run tests/engines/lmcache/test_lmcache.py        -k NAME selects a test
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Compares KVKeep with the file stores of vLLM, SGLang and LMCache under a mixed load on full tiers. It needs a memory cgroup.
 
-    PROFILE=release ops/dev/run --script tests/engines/bench_interfaces.py [--only LMCache] [--pairs N]
+    PROFILE=release ops/dev/run --script bench/engines/bench_interfaces.py [--only LMCache] [--pairs N]
 
 Each store has default settings, 5 GiB of disk and a cgroup with 1 GiB of memory, which includes its server and its page cache. One
 client calls it as the engine does, with prompts of 32 blocks of 2 MiB. Every fifth request stores a new prompt, and the others look up

@@ -1,6 +1,6 @@
 """Measures the server's CPU time for a GB of gets by grpcio, against the Python SDK over TCP.
 
-PROFILE=release ops/dev/run --script tests/stock/bench_get.py [--chunk-bytes 0 262144]
+PROFILE=release ops/dev/run --script bench/server/bench_get.py [--chunk-bytes 0 262144]
 """
 
 import argparse

@@ -1,6 +1,6 @@
 """Time to first token of a conversation of 4,096 tokens behind the gateway, after a restart of vLLM, gateway and server.
 
-  PROFILE=release ops/dev/run --script tests/engines/bench_gateway.py [--rounds 3]
+  PROFILE=release ops/dev/run --script bench/engines/bench_gateway.py [--rounds 3]
 
 The lower bound is a hit in vLLM's own cache, plus the time in which the disk delivers the bytes. Two conversations continue: the first
 one with the first request that the restarted programs get.

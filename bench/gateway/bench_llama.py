@@ -1,6 +1,6 @@
 """Measures the persistent cache of llama-server, with SmolLM2-135M-Instruct and its default f16 KV cache.
 
-    PROFILE=release ops/dev/run --script tests/gateway/bench_llama.py [restart] [system] [miss] [disk] [--rounds N] [--threads N]
+    PROFILE=release ops/dev/run --script bench/gateway/bench_llama.py [restart] [system] [miss] [disk] [--rounds N] [--threads N]
 
 restart  the first token of a conversation with 4,096 tokens of history, after all programs and their memory are gone
 system   the share of a known system prompt that a new conversation loads after a restart

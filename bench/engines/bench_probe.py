@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Measures by how much the probe differs through rounding alone, and through real changes (docs/concepts/identity.md).
 
-    PROFILE=release ops/dev/run --script tests/engines/bench_probe.py [SOURCE ...]
+    PROFILE=release ops/dev/run --script bench/engines/bench_probe.py [SOURCE ...]
 
 A source is an engine that computes sketches. It yields a `Series` for each model and type, and SOURCES lists them.
 """

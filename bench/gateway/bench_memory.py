@@ -1,6 +1,6 @@
 """The gateway's peak memory above the idle process, as a multiple of --max-buffered-bytes, for each load and store.
 
-PROFILE=release ops/dev/run --script tests/gateway/bench_memory.py [LIMIT_IN_MIB [LOAD...]]
+PROFILE=release ops/dev/run --script bench/gateway/bench_memory.py [LIMIT_IN_MIB [LOAD...]]
 """
 
 import sys

@@ -66,9 +66,9 @@ impl CudaDevice {
     /// `Unavailable` with the reason if this process has no such GPU; `Io` if its events do not work.
     pub fn open(gpu: u32) -> Result<Self> {
         let (context, uuid) = (PrimaryContext::open(gpu)?, cuda::gpu(gpu)?.uuid);
-        crate::trial::events(&context.enter()?)?;
-        crate::trial::fast_calls(&context.enter()?)?;
-        let kernel = crate::kernel_trial::working_kernel(&context.enter()?)?.map(Arc::new);
+        crate::self_test::events(&context.enter()?)?;
+        crate::self_test::fast_calls(&context.enter()?)?;
+        let kernel = crate::kernel_self_test::working_kernel(&context.enter()?)?.map(Arc::new);
         let (jobs, arriving) = channel();
         let (ready, started) = channel();
         let (shared, theirs) = (Arc::<Shared>::default(), Arc::clone(&context));
@@ -134,7 +134,7 @@ impl Device for CudaDevice {
 
     fn try_direct_copies(&self) -> Result<()> {
         self.check()?;
-        crate::trial::direct_copies(&self.context.enter()?)
+        crate::self_test::direct_copies(&self.context.enter()?)
     }
 
     fn mark(&self, stream: u64) -> Result<DeviceEvent> {

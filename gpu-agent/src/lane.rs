@@ -1,4 +1,5 @@
-//! [`Lane`]: submits the runs of one direction to the driver, in as few pieces as possible.
+//! Submits copies to the driver in as few calls as possible, because small copies spend most of their time in the
+//! driver. A [`Lane`] serves one direction, and a *run* is one contiguous range to copy.
 //!
 //! A contiguous block is one copy, and so is one whose layers a strided copy (`cuMemcpy2DAsync`) can reach. Other blocks pass through
 //! the buffer of `regroup`, and a kernel moves their layers within the GPU. Drivers for CUDA 12.8 or later take many pieces in one call
@@ -40,7 +41,7 @@ impl Lane {
     /// # Safety
     /// See [`kvkeep_client::region::device::Device::copy_strided`].
     pub(crate) unsafe fn submit(&self, entered: &Entered, strided: &[StridedRun], runs: Vec<CopyRun>) -> Result<u64> {
-        // SAFETY: the caller promises it.
+        // SAFETY: the caller keeps the memory valid.
         let rows = unsafe { self.submit_strided(entered, strided) }?;
         let mut single = Vec::new();
         let mut rest = &rows[..];
@@ -53,7 +54,7 @@ impl Lane {
             let share;
             (share, rest) = rest.split_at(sums.take_while(|sum| *sum <= BUFFER_BYTES).count().max(1));
             // The driver refuses a copy that spans two allocations, and these can be neighbours. Copying again does no harm.
-            // SAFETY: the caller promises it, and the plan adds only the buffer, which lives as long as the stream.
+            // SAFETY: the caller keeps the memory valid, and the plan adds only the buffer, which lives as long as the stream.
             match self.regroup(entered, share).map(|plan| unsafe { self.submit_plan(entered, plan) }) {
                 Some(Ok(of_plan)) => small += of_plan,
                 _ => single.extend(share),
@@ -61,7 +62,7 @@ impl Lane {
         }
         single.extend(runs);
         let single = joined(single);
-        // SAFETY: the caller promises it.
+        // SAFETY: the caller keeps the memory valid.
         unsafe { self.submit_batches(entered, &single) }?;
         Ok(small + count_small(&single))
     }
@@ -73,12 +74,12 @@ impl Lane {
     pub(crate) unsafe fn submit_within(&self, entered: &Entered, runs: Vec<CopyRun>) -> Result<u64> {
         let (gathered, mut single): (Vec<_>, Vec<_>) =
             joined(runs).into_iter().partition(|run| self.is_for_kernel(run));
-        // SAFETY: the caller promises it, and the kernel can copy these runs.
+        // SAFETY: the caller keeps the memory valid, and the kernel can copy these runs.
         let launched = self.kernel.as_ref().map(|kernel| unsafe { kernel.copy(entered, &self.stream, &gathered) });
         if launched.transpose()? == Some(false) {
             single.extend(gathered);
         }
-        // SAFETY: the caller promises it.
+        // SAFETY: the caller keeps the memory valid.
         unsafe { self.submit_batches(entered, &single) }?;
         Ok(count_small(&single))
     }
@@ -109,9 +110,9 @@ impl Lane {
     /// # Safety
     /// As for [`Self::submit`].
     unsafe fn submit_plan(&self, entered: &Entered, plan: Regrouped) -> Result<u64> {
-        // SAFETY: the caller promises it.
+        // SAFETY: the caller keeps the memory valid.
         let across = || unsafe { self.submit_batches(entered, &plan.across) };
-        // SAFETY: as above.
+        // SAFETY: the caller guarantees that the memory of the plan's runs stays valid.
         let within = || unsafe { self.submit_within(entered, plan.within) };
         match self.direction {
             Direction::Load => across().and_then(|()| within()),
@@ -126,7 +127,7 @@ impl Lane {
     unsafe fn submit_strided(&self, entered: &Entered, strided: &[StridedRun]) -> Result<Vec<CopyRun>> {
         let mut rows = Vec::new();
         for run in strided {
-            // SAFETY: the caller promises it.
+            // SAFETY: the caller keeps the memory valid.
             if run.rows < MIN_STRIDED_ROWS || !unsafe { self.stream.copy_strided(entered, self.direction, run) }? {
                 rows.extend(run.each_row(self.direction));
             }
@@ -137,7 +138,7 @@ impl Lane {
     /// # Safety
     /// As for [`Self::submit`].
     unsafe fn submit_batches(&self, entered: &Entered, runs: &[CopyRun]) -> Result<()> {
-        // SAFETY: the caller promises it, and the runs of a batch do not overlap.
+        // SAFETY: the caller keeps the memory valid, and the runs of a batch do not overlap.
         batches(runs).iter().try_for_each(|batch| unsafe { self.stream.copy_batch(entered, batch) })
     }
 }

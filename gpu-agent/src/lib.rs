@@ -3,7 +3,7 @@
 //! ```text
 //! device.rs     the trait `Device` of kvkeep-client: a queue, and the thread `kvkeep-gpu` that submits copies
 //!  ├ lane.rs    turns runs into few calls of the driver. regroup.rs does so for separate layers
-//!  ├ trial.rs   checks at the start which of the driver's calls work. kernel_trial.rs does so for the kernel of cuda/gather.rs
+//!  ├ self_test.rs checks at the start which of the driver's calls work. kernel_self_test.rs does so for the kernel of cuda/gather.rs
 //!  └ cuda.rs    the functions of the CUDA driver, with all `unsafe` code. cuda/driver.rs declares them
 //! tier/         the tier `gpu`: which parts are in the memory of a GPU
 //!  └ serve.rs   its server for the engines of a host
@@ -15,14 +15,14 @@
 
 pub mod cuda;
 pub mod device;
-mod kernel_trial;
+mod kernel_self_test;
 mod lane;
 pub mod probe;
 mod regroup;
 #[cfg(test)]
 #[path = "../../tests/server/src/seeds.rs"]
 mod seeds;
+mod self_test;
 pub mod selftest;
 pub mod serve;
 pub mod tier;
-mod trial;

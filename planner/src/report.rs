@@ -1,4 +1,4 @@
-//! What all reports need.
+//! Helpers for the reports of all commands: ratios, and output as JSON.
 
 use std::path::Path;
 

@@ -1,4 +1,5 @@
-//! [`kvkeep_client::identity`] for the connectors. Sketches cross as the text of their notes, so Python can pickle them.
+//! Exposes [`kvkeep_client::identity`] to the connectors. A *sketch*, the sample by which two KV caches are compared,
+//! is passed as text so that Python can pickle it.
 
 use std::path::PathBuf;
 use std::sync::OnceLock;

@@ -1,4 +1,5 @@
-//! Times and sizes as people write them, and their text as terminals may show it. These are the readers of all other programs.
+//! Exposes the Rust programs' parsers for durations and sizes, and their escaping for terminals, so that Python's
+//! commands behave alike.
 
 use std::time::Duration;
 

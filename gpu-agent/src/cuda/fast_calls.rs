@@ -1,4 +1,6 @@
-//! Which of the driver's faster ways to copy are in use. Plain copies can replace each of them.
+//! Tracks which of the driver's faster ways to copy are in use.
+//!
+//! A driver may lack or refuse strided and batched copies, so each can be turned off in favour of plain copies.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

@@ -84,7 +84,7 @@ pub(crate) struct GatherKernel {
 
 // SAFETY: the driver allows the use of a module on several threads.
 unsafe impl Send for GatherKernel {}
-// SAFETY: as above.
+// SAFETY: the driver allows several threads to use a module at the same time.
 unsafe impl Sync for GatherKernel {}
 
 impl GatherKernel {
@@ -116,7 +116,7 @@ impl GatherKernel {
             let mut parameter = table.as_mut_ptr().cast::<c_void>();
             let count = series.len() as c_uint;
             let rows = series.iter().map(|each| each.rows).max().unwrap_or(1) as c_uint;
-            // SAFETY: the table has the size of the kernel's parameter. The caller promises the rest.
+            // SAFETY: the table has the size of the kernel's parameter. The caller guarantees the rest.
             let code = unsafe {
                 sys::cuLaunchKernel(self.function, count, rows, 1, THREADS, 1, 1, 0, stream, &mut parameter, null_mut())
             };

@@ -1,4 +1,4 @@
-//! Streams, their copies, and events. The parent module says why the `unsafe` blocks are sound.
+//! Wraps CUDA streams, the asynchronous copies on them, and the events that show when those have finished.
 
 use std::ffi::c_void;
 use std::ptr::null_mut;
@@ -33,7 +33,7 @@ impl StreamHandle {
     /// `Io` if this is not a stream, or if it is the default stream during a capture.
     pub fn is_capturing(self) -> Result<bool> {
         let mut status = sys::CAPTURE_STATUS_NONE;
-        // SAFETY: see the module. The driver refuses unknown handles.
+        // SAFETY: the driver is loaded and refuses unknown handles, and `status` outlives the call.
         check("cuStreamIsCapturing", unsafe { sys::cuStreamIsCapturing(self.raw(), &mut status) })?;
         Ok(status != sys::CAPTURE_STATUS_NONE)
     }
@@ -43,7 +43,7 @@ impl StreamHandle {
     /// # Errors
     /// `Io` if this is not a stream; `Unavailable` if the GPU has failed.
     pub fn wait_for(self, event: &CudaEvent) -> Result<()> {
-        // SAFETY: see the module.
+        // SAFETY: the event keeps its handle and its context alive, and the driver refuses unknown streams.
         check("cuStreamWaitEvent", unsafe { sys::cuStreamWaitEvent(self.raw(), event.event, 0) })
     }
 }
@@ -67,7 +67,7 @@ impl CudaStream {
     pub fn new(entered: &Entered) -> Result<Self> {
         let mut stream = null_mut();
         let driver_version = version()?;
-        // SAFETY: see the module.
+        // SAFETY: `entered` proves that a context is current, and `stream` outlives the call.
         check("cuStreamCreate", unsafe { sys::cuStreamCreate(&mut stream, NON_BLOCKING) })?;
         Ok(Self {
             handle: StreamHandle(stream as u64),
@@ -93,7 +93,7 @@ impl CudaStream {
     pub unsafe fn copy(&self, _entered: &Entered, run: &CopyRun) -> Result<()> {
         let pieces = BORDERS.read().cut(&[*run]);
         pieces.iter().try_for_each(|run| {
-            // SAFETY: the caller promises it.
+            // SAFETY: the caller keeps the memory valid.
             check("cuMemcpyAsync", unsafe { sys::cuMemcpyAsync(run.to, run.from, run.bytes, self.handle.raw()) })
         })
     }
@@ -113,11 +113,11 @@ impl CudaStream {
         let pieces = BORDERS.read().cut_rows(run);
         for piece in pieces {
             if piece.rows == 1 {
-                // SAFETY: the caller promises it.
+                // SAFETY: the caller keeps the memory valid.
                 piece.each_row(direction).try_for_each(|row| unsafe { self.copy(entered, &row) })?;
                 continue;
             }
-            // SAFETY: the caller promises it.
+            // SAFETY: the caller keeps the memory valid.
             let answer = check("cuMemcpy2DAsync_v2", unsafe { self.submit_strided(direction, &piece) });
             if !self.context.fast_calls.is_accepted(FastCall::Strided, answer)? {
                 return Ok(false);
@@ -150,7 +150,7 @@ impl CudaStream {
             WidthInBytes: run.row_bytes,
             Height: run.rows,
         };
-        // SAFETY: the driver reads the description before it returns. The caller promises the rest.
+        // SAFETY: the driver reads the description before it returns. The caller guarantees the rest.
         unsafe { sys::cuMemcpy2DAsync_v2(&copy, self.handle.raw()) }
     }
 
@@ -165,12 +165,13 @@ impl CudaStream {
         let calls = &self.context.fast_calls;
         let pieces = BORDERS.read().cut(runs);
         for batch in pieces.chunks(MAX_BATCH) {
-            // SAFETY: the caller promises it.
+            // SAFETY: the caller keeps the memory valid.
             let submit = || check("cuMemcpyBatchAsync", unsafe { self.submit_batch(batch) });
             if batch.len() > 1 && calls.is_on(FastCall::Batch) && calls.is_accepted(FastCall::Batch, submit())? {
                 continue;
             }
-            // SAFETY: the caller promises it. If a refused batch has copied some runs, copying them again does no harm.
+            // SAFETY: the caller keeps the memory valid, and the runs do not overlap.
+            // If a refused batch has copied some runs, copying them again does no harm.
             batch.iter().try_for_each(|run| unsafe { self.copy(entered, run) })?;
         }
         Ok(())
@@ -193,7 +194,7 @@ impl CudaStream {
         let mut first_copy = 0;
         let mut failed_copy = 0;
         let stream = self.handle.raw();
-        // SAFETY: the three lists have `count` entries, and the driver reads them before it returns. The caller promises the rest.
+        // SAFETY: the three lists have `count` entries, and the driver reads them before it returns. The caller guarantees the rest.
         unsafe {
             if self.driver_version >= (13, 0) {
                 sys::cuMemcpyBatchAsync_v2(to, from, bytes, count, &mut attributes, &mut first_copy, 1, stream)
@@ -231,7 +232,7 @@ impl CudaStream {
     /// # Errors
     /// `Unavailable` if the GPU has failed.
     pub fn synchronize(&self, _entered: &Entered) -> Result<()> {
-        // SAFETY: see the module.
+        // SAFETY: `self` owns the stream, and `_entered` proves that a context is current.
         check("cuStreamSynchronize", unsafe { sys::cuStreamSynchronize(self.handle.raw()) })
     }
 }
@@ -253,7 +254,7 @@ pub struct CudaEvent {
 
 // SAFETY: the driver allows the use of an event on several threads.
 unsafe impl Send for CudaEvent {}
-// SAFETY: as above.
+// SAFETY: the driver allows several threads to use an event at the same time.
 unsafe impl Sync for CudaEvent {}
 
 impl CudaEvent {
@@ -263,7 +264,7 @@ impl CudaEvent {
     /// `Io` if the driver refuses; `Unavailable` if the GPU has failed.
     pub fn new(entered: &Entered) -> Result<Self> {
         let mut event = null_mut();
-        // SAFETY: see the module.
+        // SAFETY: `entered` proves that a context is current, and `event` outlives the call.
         check("cuEventCreate", unsafe { sys::cuEventCreate(&mut event, WITHOUT_TIMING) })?;
         Ok(Self { event, _context: Arc::clone(&entered.context), _counted: Counted::new() })
     }
@@ -273,7 +274,7 @@ impl CudaEvent {
     /// # Errors
     /// `Io` if this is not a stream; `Unavailable` if the GPU has failed.
     pub fn record(&self, stream: StreamHandle) -> Result<()> {
-        // SAFETY: see the module.
+        // SAFETY: `self` owns the event and keeps its context alive, and the driver refuses unknown streams.
         check("cuEventRecord", unsafe { sys::cuEventRecord(self.event, stream.raw()) })
     }
 
@@ -282,7 +283,7 @@ impl CudaEvent {
     /// # Errors
     /// `Unavailable` if the GPU has failed.
     pub fn is_reached(&self) -> Result<bool> {
-        // SAFETY: see the module.
+        // SAFETY: `self` owns the event and keeps its context alive.
         match unsafe { sys::cuEventQuery(self.event) } {
             sys::NOT_READY => Ok(false),
             code => check("cuEventQuery", code).map(|()| true),

@@ -1,8 +1,9 @@
-//! Decisions of nodes that pool their space: whether to do so, and which node stores new blocks.
+//! Decides whether nodes pool their space, and which node then stores new blocks.
 //!
-//! If a router keeps conversations on their hosts, each node is best off with its own blocks. If turns wander between hosts, copies
-//! and moves gain no local hit, and make nodes evict in bursts. [`Turns`] tells the two cases apart. In the second one, blocks stay
-//! where they are, and [`choose_node`] sends new ones where they displace the least.
+//! If a router keeps each conversation on one host, each node is best off with its own blocks. If successive turns
+//! reach different hosts (they *wander*), copying or moving their blocks gains no local hit, and makes nodes evict in
+//! bursts. [`Turns`] tells the two cases apart. In the second one, the nodes *pool* their space: blocks stay where they
+//! are, and [`choose_node`] sends new ones where they displace the least.
 
 use std::collections::VecDeque;
 
@@ -14,7 +15,7 @@ use crate::positions::PrefixHash;
 const FADING: f32 = 1.0 - 1.0 / 64.0;
 /// Pooling begins if this share of the found blocks belongs to turns from other hosts, and ends below the second one.
 const WANDERING_SHARES: [f32; 2] = [0.2, 0.05];
-/// It needs this many such turns, so that a single conversation which changes its host still moves.
+/// Pooling needs this many turns from other hosts, so that a single conversation which changes its host still moves.
 const MIN_WANDERED: f32 = 2.5;
 /// Until it has counted this many hits, a node does what the others do.
 const MIN_HITS: u32 = 8;

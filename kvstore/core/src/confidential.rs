@@ -1,4 +1,7 @@
-//! Which namespaces stay on TLS when other blocks travel without it.
+//! Decides which namespaces must stay on TLS.
+//!
+//! For speed, a connection can let KV cache bypass TLS. Blocks with token ids or messages reveal the text of a
+//! conversation, so they never do.
 
 use crate::layout::KvLayout;
 use crate::reserved_names::{SYSTEM_PREFIX, is_private};

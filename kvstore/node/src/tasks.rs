@@ -1,4 +1,4 @@
-//! What all components need for the tasks that they spawn.
+//! Helpers that spawn asynchronous and blocking tasks, and the error for a task that ended early.
 
 use std::sync::Arc;
 

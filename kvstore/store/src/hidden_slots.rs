@@ -1,5 +1,7 @@
-//! The token ids that a node with RDMA has in DRAM. Other hosts can read its arena, so their slots are
-//! [hidden](Reserved::hide), which takes memory beside the arena.
+//! Keeps token ids out of the reach of RDMA.
+//!
+//! Other hosts can read the whole arena of a node with RDMA, and token ids reveal the text of a conversation. Their
+//! slots are therefore [hidden](Reserved::hide): the bytes live in a limited amount of memory beside the arena.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +16,7 @@ use super::namespaces::Views;
 
 /// Hidden slots can take this fraction of the arena's size.
 const ARENA_SHARE: u64 = 64;
-/// Their limit beside a small arena, which suffices for a dozen of the largest appends.
+/// The limit for hidden slots beside a small arena, which suffices for a dozen of the largest appends.
 const MIN_LIMIT_BYTES: u64 = 16 << 20;
 
 /// Hides slots, and limits their memory.

@@ -1,4 +1,5 @@
-//! [`Inventory`]: answers what is stored. No question counts as an access.
+//! Tells the rest of the node what is stored. Unlike lookups, the queries of [`Inventory`] do not count as accesses, so
+//! they leave the order of eviction alone.
 
 use std::sync::Arc;
 
@@ -8,7 +9,7 @@ use kvkeep_core::{Digest, Handle, Instant, Key, PartId};
 use super::SLICE_KEYS;
 use super::storage::Storage;
 
-/// See the module.
+/// Read-only queries about the stored blocks.
 pub struct Inventory {
     pub(super) storage: Arc<Storage>,
 }
@@ -24,7 +25,7 @@ impl Inventory {
         self.storage.directory.lock().promises().durability(digest).is_some()
     }
 
-    /// The same for each of these blocks.
+    /// For each block, whether it has all parts that a manifest needs.
     pub fn are_whole(&self, digests: &[Digest]) -> Vec<bool> {
         self.storage.directory.each(digests, |directory, digest| directory.promises().durability(digest).is_some())
     }
@@ -39,7 +40,7 @@ impl Inventory {
         self.storage.directory.lock().promises().durability(digest)
     }
 
-    /// The same for each of these blocks.
+    /// The parts of each block, or `None` if it is not whole.
     pub fn durabilities(&self, digests: &[Digest]) -> Vec<Option<std::vec::IntoIter<PartDurability>>> {
         self.storage.directory.each(digests, |directory, digest| directory.promises().durability(digest))
     }

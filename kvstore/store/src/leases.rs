@@ -1,4 +1,5 @@
-//! Grants and ends leases. `kvkeep_core::directory` stores them.
+//! Grants and ends leases, which keep the blocks that a lookup has found from being evicted before the client reads
+//! them. `kvkeep_core::directory` stores the leases.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -109,7 +110,7 @@ impl Leases {
         self.evictor.unblock();
     }
 
-    /// Does the same as soon as a large lease was released, instead of at the next tick.
+    /// Releases the blocks of a large lease as soon as it has ended, instead of at the next tick.
     async fn drain_on_release(self: Arc<Self>, tasks: Tasks) {
         loop {
             tokio::select! {

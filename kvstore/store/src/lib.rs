@@ -26,7 +26,7 @@
 //! | `Storage` | holds the directory, the arena and the device, which `Recovery` opens and fills at the start |
 //!
 //! Read in this order: `storage` -> [`put`] -> [`upload`] -> [`commit`] -> [`get`] -> [`lookup`] -> `dram_eviction` -> `write_behind` ->
-//! `nvme_writer` -> [`recovery`] -> [`snapshot`] -> `lifecycle`, which connects the components.
+//! `nvme_writer` -> [`recovery`] -> [`snapshot`] -> `start_stop`, which connects the components.
 //!
 //! `kvkeep_core::directory` makes the decisions. Its lock is never held across an await, nor for more than [`SLICE_KEYS`]
 //! keys. `kvkeep_tiers` moves the bytes, outside of that lock.
@@ -49,7 +49,7 @@ mod durable_space;
 pub mod failpoint;
 pub mod files;
 pub mod get;
-pub mod held;
+pub mod held_parts;
 mod hidden_slots;
 pub mod index_check;
 pub mod index_loader;
@@ -57,7 +57,6 @@ mod index_sort;
 pub mod inventory;
 pub mod journal;
 mod leases;
-mod lifecycle;
 pub mod loans;
 pub mod lookup;
 mod maintenance;
@@ -84,15 +83,16 @@ pub mod scrub;
 #[cfg(test)]
 #[path = "../../../tests/server/src/seeds.rs"]
 mod seeds;
-pub mod sharing;
+pub mod settings_check;
+pub mod shared_eviction;
 pub mod small_reads;
 pub mod snapshot;
+mod start_stop;
 mod storage;
-pub mod stored_data;
 mod tasks;
 pub mod transfer;
 mod types;
-mod unsaved;
+mod unsaved_promises;
 pub mod upload;
 mod usage;
 mod warm_set;
@@ -141,7 +141,7 @@ pub struct BlockStore {
     reservations: Arc<Mutex<Reservations>>,
     mapped: Arc<mapped_slots::Mapped>,
     lent_bytes: AtomicU64,
-    unsaved: Arc<unsaved::Unsaved>,
+    unsaved: Arc<unsaved_promises::Unsaved>,
     dram_refused: usage::RefusedBytes,
     /// Admits one [`dram_hold::DramHold`] at a time.
     hold_turn: Semaphore,
@@ -164,7 +164,7 @@ pub struct BlockStore {
     pub nvme_writer: Arc<nvme_writer::NvmeWriter>,
     write_behind: Arc<write_behind::WriteBehind>,
     /// New parts that may go to another node.
-    pub held: held::HeldParts,
+    pub held: held_parts::HeldParts,
     /// Renews and ends promises.
     pub promises: Arc<promises::Promises>,
     /// Loads parts into DRAM.
@@ -181,7 +181,7 @@ pub struct BlockStore {
     /// Keeps blocks for sessions.
     pub retention: retention::BlockRetention,
     /// Evicts together with other nodes.
-    pub sharing: sharing::SharedEviction,
+    pub sharing: shared_eviction::SharedEviction,
     learner: Arc<policy_state::PolicyLearner>,
     tasks: tasks::Tasks,
 }

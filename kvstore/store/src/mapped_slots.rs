@@ -1,4 +1,7 @@
-//! The slots that are pinned because clients read them in place, and the processes that can read them.
+//! Keeps DRAM slots from being reused while clients read them in place.
+//!
+//! A client that maps the arena reads without the server's help, so the store tracks both the pinned slots and the
+//! processes that can still read them.
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;

@@ -23,7 +23,7 @@ use super::usage::RefusedBytes;
 
 /// How often to evict and retry before NVMe counts as full. Other writers may take the free space first.
 const MAX_NVME_TRIES: usize = 8;
-/// The same for token ids, which must not lose against a stream of KV cache.
+/// How often a write of token ids evicts and retries. They must not lose against a stream of KV cache.
 const MAX_TOKEN_TRIES: usize = 256;
 /// Most parts of one flush that are written at the same time.
 const MAX_FLUSH_WRITES: usize = 64;

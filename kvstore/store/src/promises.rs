@@ -15,7 +15,7 @@ use super::claims::Claims;
 use super::clock::Clock;
 use super::removal::Remover;
 use super::storage::Storage;
-use super::unsaved::Unsaved;
+use super::unsaved_promises::Unsaved;
 use super::usage::RefusedBytes;
 
 /// Most parts of one call whose promises are written at the same time, so that they share flushes and syncs.

@@ -1,4 +1,5 @@
-//! Finds the new parts of a put with one lock for many of them.
+//! Finds out which parts of a put are already stored. Locking the directory for each part would be slow, so one search
+//! covers many.
 
 use std::collections::VecDeque;
 

@@ -28,7 +28,7 @@ use super::clock::Clock;
 use super::config::StoreConfig;
 use super::index_loader::Loader;
 use super::namespaces::Views;
-use super::stored_data::{DurableParts, refuse_unused_device};
+use super::settings_check::{DurableParts, refuse_unused_device};
 use super::write_queue::WriteBehindJob;
 use super::{drives, files, policy_state, snapshot};
 

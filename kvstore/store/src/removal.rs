@@ -15,7 +15,7 @@ use super::namespaces::Views;
 use super::storage::Storage;
 use super::tasks::Tasks;
 use super::types::TICK;
-use super::unsaved::Unsaved;
+use super::unsaved_promises::Unsaved;
 
 /// Blocks per tick that are checked for old weights.
 const SWEEP_BLOCKS: u32 = 1024;

@@ -1,4 +1,5 @@
-//! [`BlockRetention`]: what sessions ask of their blocks: pins, hints, and the steps of a garbage collection.
+//! Lets sessions keep their blocks in a store that knows nothing of sessions. [`BlockRetention`] offers pins, hints,
+//! and the steps of a garbage collection.
 
 use std::sync::Arc;
 
@@ -8,7 +9,8 @@ use kvkeep_core::{Digest, Instant, RequestInfo};
 use super::SLICE_KEYS;
 use super::storage::Storage;
 
-/// See the module. [`DirectoryPromises`](kvkeep_core::directory::DirectoryPromises) has the rules.
+/// Pins and protects blocks on behalf of sessions, by the rules of
+/// [`DirectoryPromises`](kvkeep_core::directory::DirectoryPromises).
 pub struct BlockRetention {
     pub(super) storage: Arc<Storage>,
 }

@@ -1,5 +1,7 @@
-//! A few hosts that stand for all. Sessions stay on their engines, so each host sees the same kind of traffic, and a sample keeps the
-//! real sizes, speeds and queues.
+//! Shortens the simulation of a large deployment by running only a few of its hosts.
+//!
+//! Sessions stay on their engines, so each host sees the same kind of traffic, and a sample keeps the real sizes,
+//! speeds and queues.
 
 use super::settings::{Setting, Setup};
 use super::timing::SimulationResult;

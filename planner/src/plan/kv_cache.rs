@@ -17,12 +17,12 @@ const UNSTABLE_TOKENS: u32 = 16;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Reach {
-    /// All of them.
+    /// All earlier tokens.
     #[default]
     All,
-    /// This many.
+    /// A sliding window of this many tokens.
     Window(u32),
-    /// It needs one state instead.
+    /// No tokens, because the layer keeps one recurrent state.
     State,
 }
 

@@ -44,7 +44,7 @@ pub struct DailyTraffic {
     pub peak: f64,
 }
 
-/// See the module.
+/// Generates the requests of the busiest hour of a day.
 #[derive(Clone)]
 pub struct BusyHour {
     /// The day to which it belongs.

@@ -1,4 +1,5 @@
-//! Recognizes the format of a file by its first rows, and makes lines of its rows.
+//! Recognizes the format of a trace by its first rows, because each tool writes its own, and converts the rows to one
+//! common form.
 
 use anyhow::{bail, ensure};
 use kvkeep_core::{Hint, RequestInfo, RequestKind};

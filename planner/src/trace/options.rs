@@ -1,4 +1,4 @@
-//! The flags that say how to read a trace, and what to assume about that which it lacks.
+//! The flags that say how to read a trace, and what to assume where it lacks information.
 
 use std::time::Duration;
 

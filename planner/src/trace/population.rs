@@ -26,7 +26,7 @@ pub fn independent(description: &Description) -> impl Iterator<Item = OwnTurns> 
     std::iter::repeat_with(move || description.turns_from_start(SharedStart::default(), &mut rng))
 }
 
-/// See the module.
+/// Generated conversations, sorted by size, from which representative samples are drawn.
 #[derive(Clone)]
 pub struct Population(Vec<(OwnTurns, ComputedTokens)>);
 

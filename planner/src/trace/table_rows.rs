@@ -13,7 +13,7 @@ use super::row::{FieldNames, OwnName, TraceRow};
 const END: &[u8] = b"\n\0";
 /// No more is read for one row. The margin exceeds what the parser reads ahead.
 const MAX_READ_BYTES: u64 = MAX_LINE.0 + (64 << 10);
-/// The same for its separators, each of which takes 8 bytes of memory.
+/// Most separators in one row, each of which takes 8 bytes of memory.
 const MAX_SEPARATORS: usize = 12 << 20;
 
 /// Ends the input within a row that is too large, because the parser has no limit of its own.

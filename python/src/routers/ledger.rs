@@ -1,4 +1,5 @@
-//! Which blocks the server stores, and which of them routers know.
+//! Tracks which blocks the server stores and which of them were announced to routers, so that events report only the
+//! differences.
 
 use std::collections::HashMap;
 

@@ -81,7 +81,7 @@ pub struct Removal<'a, L, P> {
     /// `cluster.copies`.
     pub copies: usize,
     /// Whether a session has blocks or token ids that must be on disks.
-    pub has_promise: P,
+    pub needs_durability: P,
 }
 
 impl<L: MemberLog, P: Fn(&SessionName, &Session) -> bool + Sync> Removal<'_, L, P> {
@@ -99,7 +99,7 @@ impl<L: MemberLog, P: Fn(&SessionName, &Session) -> bool + Sync> Removal<'_, L, 
             cost.add_group(self.node, &group, members);
         }
         for (name, session) in self.log.sessions_on(self.node) {
-            if (self.has_promise)(&name, &session) {
+            if (self.needs_durability)(&name, &session) {
                 cost.add_session(self.node, &session, members, self.copies);
             }
         }
@@ -285,7 +285,8 @@ mod tests {
 
     fn remove_second(in_group: &[u64], sessions: NamedSessions) -> String {
         let log = &FrozenView { in_group: in_group.to_vec(), sessions };
-        let removal = Removal { log, node: MemberId(2), copies: 2, has_promise: |_: &SessionName, _: &Session| true };
+        let removal =
+            Removal { log, node: MemberId(2), copies: 2, needs_durability: |_: &SessionName, _: &Session| true };
         removal.commit(false).now_or_never().unwrap().unwrap_err().to_string()
     }
 

@@ -1,4 +1,6 @@
-//! [`Copies`]: the nodes that an append has asked for a copy, and whether enough of them have stored one.
+//! Counts the copies of a durable append, which may be acknowledged only when enough nodes have stored it.
+//!
+//! [`Copies`] tracks which nodes were asked, and what they have answered.
 
 use kvkeep_core::session::Replica;
 use kvkeep_core::{Error, ErrorKind, MemberId, Result};

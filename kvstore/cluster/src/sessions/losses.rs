@@ -1,5 +1,7 @@
-//! Reports the durable blocks that this node has lost: after its start, a damaged or removed block, and each garbage collection. Its
-//! replicas of their sessions count as incomplete then.
+//! Reports the durable blocks that this node has lost, so that it stops counting as a complete replica of their
+//! sessions.
+//!
+//! The node checks after its start, after a block was damaged or removed, and after each garbage collection.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -24,9 +24,9 @@ pub(crate) fn probation<'a>(others: impl Iterator<Item = &'a ReplicaNode>) -> Du
 pub struct ReplicaNode {
     /// Its number.
     pub node: MemberId,
-    /// It is to be removed, so other nodes take over its replicas.
+    /// The node is to be removed, so other nodes take over its replicas.
     pub leaves: bool,
-    /// It runs and can be reached.
+    /// The node runs and can be reached.
     pub answers: bool,
     /// See [`PeerHealth::stall`].
     pub stalls: bool,

@@ -81,7 +81,8 @@ pub async fn push_replica<N: SessionNode>(
     }
     for (handle, blocks) in node.needed_parts(name, &session).await? {
         for slice in blocks.chunks(SLICE) {
-            let (digests, mut parts): (Vec<Digest>, _) = (slice.iter().map(|block| block.0).collect(), Vec::new());
+            let digests: Vec<Digest> = slice.iter().map(|block| block.0).collect();
+            let mut parts = Vec::new();
             let lacks = |_| Error::new(ErrorKind::Unavailable, "it has an older version of kvkeepd: upgrade it");
             node.durability(&digests, &mut parts).map_err(lacks)?;
             let ids = parts.into_iter().map(|part| part.id).collect();

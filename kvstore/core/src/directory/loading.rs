@@ -1,7 +1,9 @@
-//! Fills a directory with the parts that a starting node has found on the lower level.
+//! Fills a directory with the parts that a starting node has found on NVMe, the lower level.
 //!
-//! Most blocks would be [folded](super::folding) at once. So if consecutive blocks of a prefix arrive together, only the last one gets
-//! an entry, and the others go straight into a run, in a fraction of the time. The result equals that of loading and folding them.
+//! To save memory, the directory [folds](super::folding) consecutive cold blocks into a compact *run*, and would do so
+//! at once with most of the loaded ones. If consecutive blocks of a prefix arrive together, only the last one therefore
+//! gets an entry, and the others go straight into a run. The result equals that of loading and folding them, in a
+//! fraction of the time.
 
 use crate::checksum::ChunkSums;
 use crate::error::{ErrorKind, Result};

@@ -43,7 +43,7 @@ impl PoolState {
     }
 }
 
-/// See the module.
+/// The operations on a directory that let its node evict in step with other nodes.
 pub struct PooledDirectory<'a>(pub &'a mut Directory);
 
 impl PooledDirectory<'_> {

@@ -1,4 +1,5 @@
-//! The lower level of a directory as bytes, from which the next start [loads](super::loading) it without reading the index.
+//! Serializes what a directory knows about NVMe, so that the next start can [load](super::loading) it without the slow
+//! scan of the index.
 //!
 //! A record has consecutive blocks of a prefix, in the encoding of a [run](super::run). Parents come before their children, and
 //! prefixes in the order of their last use. Numbers are little-endian:

@@ -1,4 +1,6 @@
-//! Changes that need only a shared reference to the directory: the second copy of a part, and the further parts of a block.
+//! Records the most frequent changes without exclusive access to the directory, which would hold up all searches.
+//!
+//! Two changes need only a shared reference: the second copy of a part, and the further parts of a block.
 //!
 //! They run side by side with searches, which find them at once. Usage and the order of eviction follow later, for many copies at a
 //! time. Only a block's first copy on a level usually changes that order, so the exclusive work hardly grows with the ranks.
@@ -99,7 +101,8 @@ impl Directory {
         self.set_copy(id, version, Placed::Upper(slot))
     }
 
-    /// The same for either level.
+    /// Records a new copy of a part on either level. `false`: the part was removed, has another version, or already has
+    /// a copy there.
     pub fn set_copy(&mut self, id: &PartId, version: Version, at: Placed) -> bool {
         self.slab.open(&id.digest);
         UncountedCopy::add(self, id, version, at).map(|copy| copy.count_one(self)).is_some()

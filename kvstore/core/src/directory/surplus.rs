@@ -1,5 +1,7 @@
-//! Prefixes that another node has taken over. They are evicted before all others, from their end backwards. What the policy
-//! knows about a block moves with it.
+//! Evicts the prefixes that another node has taken over.
+//!
+//! Once a conversation continues on another node, its copy here is *surplus* and only takes space. Such prefixes are
+//! evicted before all others, from their end backwards. What the policy knows about a block moves with it.
 
 use std::collections::VecDeque;
 use std::ops::Deref;
@@ -14,7 +16,7 @@ const MAX_PREFIXES: usize = 16_384;
 /// Number of prefixes that one search for a victim looks at.
 const MAX_LOOKS: usize = 8;
 
-/// The last remaining block of such a prefix.
+/// The last remaining block of a surplus prefix.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SurplusEnd {
     digest: Digest,
@@ -39,7 +41,7 @@ impl DirectoryEviction<&mut Directory> {
         }
     }
 
-    /// The next block of such a prefix that can be evicted from one of these orders of a level.
+    /// The next block of a surplus prefix that can be evicted from one of these orders of a level.
     pub(super) fn surplus_victim(&mut self, orders: &[usize], level: Level) -> Option<EntryId> {
         for _ in 0..MAX_LOOKS.min(self.0.surplus[level as usize].len()) {
             let queue = &mut self.0.surplus[level as usize];

@@ -1,4 +1,4 @@
-//! The next victims, and their eviction in batches.
+//! Chooses the blocks that a full tier evicts next, its *victims*, and evicts them in batches.
 
 use std::ops::Deref;
 
@@ -35,12 +35,12 @@ pub struct Victim {
 /// The blocks from which victims are chosen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum VictimChoice {
-    /// Those of all tenants that exceed their share.
+    /// The blocks of all tenants that exceed their share.
     Any,
-    /// The same for a caller that can wait: there is no victim while the next block in order is leased. The block after it is
-    /// more valuable.
+    /// Like [`Self::Any`], for a caller that can wait: there is no victim while the next block in order is leased. The
+    /// block after it is more valuable.
     InTurn,
-    /// Those that give way to more blocks of a tenant: its own, or those of all tenants without a quota if it has none.
+    /// The blocks that make room for a tenant: its own, or those of all tenants without a quota if it has none.
     For(TenantId),
 }
 

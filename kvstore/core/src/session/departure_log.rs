@@ -1,4 +1,8 @@
-//! The last departure in each bucket of names. `departures` explains its use.
+//! Remembers when sessions last left for the archive, returned or were erased.
+//!
+//! A node that has read a session from the archive must know whether that copy has become outdated in the meantime. A
+//! record for each archived session would grow without limit, so names share a fixed number of buckets, each with the
+//! log index of its last change.
 
 use std::collections::HashMap;
 

@@ -38,8 +38,8 @@ fn a_session_stays_if_it_has_changed_is_pinned_or_its_parent_stays() {
     }
     let mut m = with_session();
     m.apply(open(name(1), 2, Some(name(0).id))).unwrap();
-    let (parent, branch) =
-        (leaving(&m, 0, false), LeavingSession { parent: Some(name(0).id), ..leaving(&m, 1, false) });
+    let parent = leaving(&m, 0, false);
+    let branch = LeavingSession { parent: Some(name(0).id), ..leaving(&m, 1, false) };
     assert!(!leave(&mut m, branch.clone()) && !m.sessions.has_idle_sessions());
     assert!(leave(&mut m, parent) && leave(&mut m, branch));
     assert!(m.reloaded().is_empty() && m.reloaded().has_idle_sessions());

@@ -1,4 +1,7 @@
-//! Implicit sessions, which a connector has created only because a request had an id. Beyond a share, the longest unused give way.
+//! Limits the sessions that nobody asked to keep.
+//!
+//! A connector creates a session whenever a request has an id, so these *implicit* sessions would pile up. Once they
+//! exceed their share of a resource, the least recently used ones are evicted.
 //!
 //! Such a session has an attribute whose value is its own unique number. No stored format changes for it, and no copy of the attribute
 //! makes another session implicit, whichever release forks or imports it. Every command with which a client asks to keep a session
@@ -129,7 +132,7 @@ impl UnusedSession {
 pub struct ImplicitShare {
     /// What is shared.
     pub resource: SessionResource,
-    /// These tenants, and how much each of them uses.
+    /// The tenants that share the resource, and how much each of them uses.
     pub tenants: BTreeMap<TenantId, u64>,
     /// How much they may use.
     pub limit: u64,

@@ -1,4 +1,5 @@
-//! [`Residence`]: the relation of a session to the archive. `departures` has the commands that change it.
+//! What the cluster records about a session in order to move it to the archive: whether the archive is up to date, and
+//! when the session was last used. The commands in `departures` change this [`Residence`].
 
 use serde::{Deserialize, Serialize};
 

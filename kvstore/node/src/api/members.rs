@@ -76,7 +76,8 @@ impl MembersApi {
         &self,
         node: MemberId,
     ) -> Result<Removal<'_, Membership, impl Fn(&SessionName, &Session) -> bool + Sync>> {
-        let has_promise = |name: &SessionName, session: &Session| self.sessions.checks.has_promise(name, session);
-        Ok(Removal { log: self.membership()?, node, copies: self.sessions.replicas.copies(), has_promise })
+        let needs_durability =
+            |name: &SessionName, session: &Session| self.sessions.checks.needs_durability(name, session);
+        Ok(Removal { log: self.membership()?, node, copies: self.sessions.replicas.copies(), needs_durability })
     }
 }

@@ -12,8 +12,8 @@ use kvkeep_core::PolicyKind;
 use kvkeep_input::printable;
 
 use crate::config::address::{self, BlockListen, TcpListen};
-use crate::config::doubts::doubts;
 use crate::config::file::{self, Origins};
+use crate::config::warnings::warnings;
 use crate::config::{Config, PolicyClock, values};
 use crate::size::ByteSize;
 
@@ -33,11 +33,11 @@ pub(super) struct Flags {
     #[arg(long, env = "KVKEEP_DRAM_BYTES", global = true)]
     #[arg(value_name = "SIZE", value_parser = FlagValue(ByteSize::from_str))]
     dram_bytes: Option<ByteSize>,
-    /// Disk space for blocks, such as 500GiB or 7.68TB [default: half of the free disk space beyond --keep-free-bytes, at most
-    /// 64GiB].
+    /// Disk space for blocks, such as 500GiB or 7.68TB, or `off` on a host without disks [default: half of the free disk space
+    /// beyond --keep-free-bytes, at most 64GiB].
     #[arg(long, env = "KVKEEP_NVME_BYTES", global = true)]
-    #[arg(value_name = "SIZE", value_parser = FlagValue(ByteSize::from_str))]
-    nvme_bytes: Option<ByteSize>,
+    #[arg(value_name = "SIZE", value_parser = FlagValue(disk_space))]
+    nvme_bytes: Option<DiskSpace>,
     /// Address and port for gRPC over TCP [default: 127.0.0.1:7070]. Port 0 uses a free port, `off` serves no gRPC over
     /// TCP.
     #[arg(long, env = "KVKEEP_LISTEN", global = true)]
@@ -190,7 +190,7 @@ impl Flags {
         config.resolve().map_err(|e| origins.locate(e))
     }
 
-    /// Returns the settings of the file and the flags, without the defaults for this machine. Warns of doubtful values.
+    /// Returns the settings of the file and the flags, without the defaults for this machine. Warns of suspicious values.
     pub(super) fn settings(self) -> kvkeep_core::Result<(Config, Origins)> {
         let (of_file, mut origins) = self.config.as_deref().map(file::read).transpose()?.unwrap_or_default();
         let mut c = of_file.clone();
@@ -207,7 +207,6 @@ impl Flags {
             node_name => node_name,
             dram_bytes => dram.bytes,
             dram_dir => dram.dir,
-            nvme_bytes => nvme.bytes,
             nvme_dirs => nvme.dirs,
             keep_free_bytes => nvme.keep_free_bytes,
             policy => policy,
@@ -237,13 +236,18 @@ impl Flags {
         c.auth.require_call_tokens |= self.require_call_tokens;
         c.listen.tls_cert = self.tls_cert.or(c.listen.tls_cert);
         c.listen.tls_key = self.tls_key.or(c.listen.tls_key);
+        match self.nvme_bytes {
+            Some(DiskSpace::Off) => c.nvme.off = true,
+            Some(DiskSpace::Bytes(bytes)) => c.nvme.bytes = bytes,
+            None => {}
+        }
         c.nvme.off |= self.no_nvme;
         c.nvme.no_io_uring |= self.no_io_uring;
         c.nvme.forget_lost_blocks = self.forget_lost_blocks;
         c.listen.insecure_off_loopback |= self.insecure_off_loopback;
         c.listen.plain_blocks |= self.plain_blocks;
         origins.forget_changed(&of_file, &c);
-        doubts(&c).into_iter().for_each(|doubt| tracing::warn!("{}", origins.locate(doubt)));
+        warnings(&c).into_iter().for_each(|warning| tracing::warn!("{}", origins.locate(warning)));
         Ok((c, origins))
     }
 }
@@ -276,6 +280,20 @@ impl<T: Clone + Send + Sync + 'static> TypedValueParser for FlagValue<T> {
             clap::Error::raw(clap::error::ErrorKind::ValueValidation, message).with_cmd(command)
         })
     }
+}
+
+/// The value of `--nvme-bytes`.
+#[derive(Clone, Copy, Debug)]
+enum DiskSpace {
+    Off,
+    Bytes(ByteSize),
+}
+
+fn disk_space(text: &str) -> Result<DiskSpace, String> {
+    if values::is_off(text) {
+        return Ok(DiskSpace::Off);
+    }
+    ByteSize::from_str(text).map(DiskSpace::Bytes)
 }
 
 fn any_case<T: FromStr<Err: ToString>>(text: &str) -> Result<T, String> {

@@ -26,7 +26,7 @@ const DIAL_ROUND_TRIPS: u32 = 3;
 const PINGS_PER_ROUND: usize = 8;
 /// Time between two pings in a small cluster.
 const PING_EVERY: Duration = Duration::from_millis(500);
-/// The same while the node stalls, and the time between two checks whether it still does.
+/// Time between two pings while the node stalls, and between two checks whether it still does.
 const STALL_POLL: Duration = Duration::from_millis(20);
 
 /// Idle connections to one node, with the tenant for which they make calls.
@@ -40,7 +40,7 @@ pub(super) fn max_connections() -> usize {
     (crate::config::machine::cores() / 2).clamp(MIN_CONNECTIONS, 64)
 }
 
-/// The share of those for each of this many tenants that read at the same time.
+/// Returns how many connections to one node each tenant may use while this many tenants read from it.
 pub(super) fn connections_per_tenant(tenants: usize) -> usize {
     (max_connections() / tenants.max(1)).max(MIN_CONNECTIONS)
 }

@@ -1,4 +1,5 @@
-//! [`ClusterMember`]: what an open node does in its cluster.
+//! Builds the cluster's components that need an open node, and starts their background work. [`ClusterMember`] owns
+//! them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,10 +10,10 @@ use parking_lot::RwLock;
 
 use super::Cluster;
 use super::advertise::Advertiser;
-use super::links::ClusterLinks;
 use super::membership::Membership;
 use super::placer::Placer;
 use super::pooling::Pooling;
+use super::rdma_links::ClusterLinks;
 use super::remote::RemoteBlocks;
 use super::shared_policy::SharedPolicy;
 use super::spill::Spiller;

@@ -26,7 +26,7 @@ const COMPARE_EVERY: Duration = Duration::from_millis(500);
 pub(crate) struct Membership {
     pub(super) cluster: Arc<Cluster>,
     pub(super) catalogue: Arc<Registry>,
-    /// Those of the catalogue and of the sessions.
+    /// The raft groups of the catalogue and of the sessions.
     pub(super) groups: [ConsensusGroup; 2],
     pub(super) sessions: Arc<RwLock<SessionTable>>,
     /// `cluster.replace_after_ms`.

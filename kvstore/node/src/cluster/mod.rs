@@ -13,29 +13,29 @@
 //! Each arrow is a separate connection, so that a large transfer does not delay heartbeats. [`Cluster`] has these connections,
 //! and exists before the node is open: `identity` (who this node is, and the first message of a connection) -> `accept` -> `control` ->
 //! `calls` -> `snapshot` -> `join` -> `replicas` -> `overview`. [`ClusterMember`] adds the parts that need the blocks and the catalogue:
-//! `membership` (the members of the raft groups, with `raft_members`), `advertise`, `remote` (with `leases`, `links`, `search` and `transfer`),
-//! `moves` (which node keeps a prefix that two have), `spill` (with `cold_prefixes`), and `pooling` (with `placer`, `shared_policy` and
-//! `landing`).
+//! `membership` (the members of the raft groups, with `raft_members`), `advertise`, `remote` (with `leases`, `rdma_links`, `search` and `transfer`),
+//! `prefix_moves` (which node keeps a prefix that two have), `spill` (with `cold_prefixes`), and `pooling` (with `placer`, `shared_policy` and
+//! `client_memory`).
 //!
 //! `kvkeep_cluster` decides which node to ask. A put and a hit on this node never wait for another node.
 
 mod accept;
 mod advertise;
 mod calls;
+mod client_memory;
 pub(crate) mod cold_prefixes;
 mod control;
 mod identity;
 mod join;
-mod landing;
 mod leases;
-mod links;
 mod member;
 mod membership;
-mod moves;
 mod overview;
 mod placer;
 mod pooling;
+mod prefix_moves;
 mod raft_members;
+mod rdma_links;
 mod remote;
 mod replicas;
 mod search;
@@ -63,9 +63,9 @@ use identity::Identity;
 use transfer::Transfers;
 
 pub(crate) use advertise::room_for_sessions;
+pub(crate) use client_memory::ClientMemory;
 pub(crate) use control::ClusterTransport;
 pub(crate) use identity::{close_when_silent, joined, recovered_cluster, store_recovered_cluster};
-pub(crate) use landing::ClientMemory;
 pub(crate) use member::ClusterMember;
 pub(crate) use membership::Membership;
 pub(crate) use remote::RemoteBlocks;

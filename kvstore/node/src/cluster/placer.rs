@@ -1,4 +1,7 @@
-//! [`Placer`]: sends the new blocks of pooled namespaces to the node where they displace the least.
+//! Sends new blocks to the node where they displace the least.
+//!
+//! If the turns of a conversation reach different hosts, nothing is gained by storing blocks where they were computed.
+//! In such a *pooled* namespace, new blocks wait in DRAM until the [`Placer`] has chosen a node.
 //!
 //! ```text
 //! put ──> DRAM, held ──> kvkeep_cluster::pool ──┬── this node ──> write-behind
@@ -17,7 +20,7 @@ use kvkeep_core::{Digest, MemberId, PartMeta};
 use kvkeep_proto::v1;
 use kvkeep_proto::v1::envelope::Message;
 use kvkeep_store::BlockStore;
-use kvkeep_store::held::{HeldPart, MAX_HOLD};
+use kvkeep_store::held_parts::{HeldPart, MAX_HOLD};
 
 use super::pooling::Pooling;
 use super::replicas::parts_to_proto;
@@ -77,7 +80,7 @@ fn bytes_of(parts: &[HeldPart]) -> u64 {
     parts.iter().map(|part| u64::from(part.meta.len)).sum()
 }
 
-/// See the module.
+/// Chooses the node whose disk stores each new block of a pooled namespace.
 pub(super) struct Placer {
     pub cluster: Arc<Cluster>,
     pub pooling: Arc<Pooling>,

@@ -1,5 +1,8 @@
-//! [`Pooling`]: the namespaces whose turns wander between hosts. For these, this node passes the blocks of others on without keeping
-//! a copy (`transfer`), and sends new ones to the coldest node (`placer`).
+//! Tracks the namespaces for which the nodes act as one pool of space.
+//!
+//! If the turns of a conversation reach different hosts, a local copy of its blocks gains no hit. For such namespaces,
+//! this node passes the blocks of other nodes on without keeping them (`transfer`), and sends new ones to the node with
+//! the least valuable blocks (`placer`).
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -35,7 +38,7 @@ impl NamespaceUse {
     }
 }
 
-/// See the module.
+/// Tracks which namespaces pool their space across the nodes.
 pub(crate) struct Pooling {
     blocks: Arc<BlockStore>,
     is_allowed: bool,

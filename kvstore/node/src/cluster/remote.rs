@@ -13,9 +13,9 @@ use kvkeep_store::{BlockStore, Caller};
 use kvkeep_wire::convert;
 
 use super::leases::{RemoteLease, RemoteLeases};
-use super::links::ClusterLinks;
-use super::moves::PrefixMoves;
 use super::pooling::Pooling;
+use super::prefix_moves::PrefixMoves;
+use super::rdma_links::ClusterLinks;
 use super::{Cluster, RemoteNode};
 
 /// Longest time for a call that no engine waits for.

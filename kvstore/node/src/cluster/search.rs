@@ -57,7 +57,7 @@ pub(crate) struct RemotePrefix {
     pub(crate) is_relayed: bool,
 }
 
-/// One search. See the module.
+/// One lookup's search for the rest of its prefix on other nodes.
 pub(crate) struct PrefixSearch<'a> {
     pub(crate) remote: &'a RemoteBlocks,
     pub(crate) caller: Caller,

@@ -1,4 +1,7 @@
-//! [`SharedPolicy`]: exchanges what the eviction policies of the nodes must know of each other. See [`PooledDirectory`].
+//! Exchanges observations between the eviction policies of the nodes.
+//!
+//! Each node sees only some of the requests and some blocks of a prefix, so on its own it would misjudge their value.
+//! [`SharedPolicy`] carries the messages, and [`PooledDirectory`] applies them.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -25,7 +28,7 @@ const URGENT_CHANGE: f32 = 1.5;
 /// Gaps take at most one of this many equal shares of the advertisements.
 const GAP_SHARE: usize = 16;
 
-/// See the module.
+/// Exchanges the observations of this node's eviction policy with the other nodes.
 pub(super) struct SharedPolicy {
     pub cluster: Arc<Cluster>,
     pub pooling: Arc<Pooling>,

@@ -10,14 +10,14 @@
 //! Lower bound for a part of 1 MiB: the copy of the kernel from the socket into that memory, and one pass for the checksums while the
 //! bytes are in the cache. With RDMA, only the pass for the checksums remains.
 //!
-//! Read in this order: `wanted` (the queues) -> `queue` (their connections) -> `call` (one get) -> `replies` -> `rdma_reads`.
+//! Read in this order: `wanted_parts` (the queues) -> `queue` (their connections) -> `call` (one get) -> `replies` -> `rdma_reads`.
 
 mod call;
 mod queue;
 mod rdma_reads;
 mod replies;
 mod session_copies;
-mod wanted;
+mod wanted_parts;
 
 use std::sync::Arc;
 
@@ -37,15 +37,15 @@ use tokio::sync::oneshot;
 
 use super::RemoteNode;
 use super::calls::{connections_per_tenant, max_connections};
-use super::landing::ClientMemory;
-use super::links::usable_links;
+use super::client_memory::ClientMemory;
+use super::rdma_links::usable_links;
 use super::remote::RemoteBlocks;
 use crate::telemetry::traces::CallSpan;
 use call::read_parts;
-use wanted::{Arrival, PartUse, WantedPart};
+use wanted_parts::{Arrival, PartUse, WantedPart};
 
 pub(super) use call::OfferedPrefix;
-pub(super) use wanted::{MAX_PARTS, Transfers};
+pub(super) use wanted_parts::{MAX_PARTS, Transfers};
 
 /// Maximum number of nodes that a get asks for one part.
 const MAX_SOURCES: usize = 4;

@@ -77,7 +77,7 @@ impl SessionChecks {
         }
         let own = self.group.member();
         // Unless the session is lost, other nodes have its durable blocks, and this one copies them if it needs them.
-        let is_lost = self.has_promise(name, session) && is_lost(session, members);
+        let is_lost = self.needs_durability(name, session) && is_lost(session, members);
         if !is_lost && session.complete_replicas().all(|node| node != own) {
             return;
         }

@@ -1,4 +1,5 @@
-//! The promises about sessions that are not kept at the moment. `status`, `fsck` and `cluster status` all report these.
+//! Finds sessions that are at risk, such as those with too few copies. `status`, `fsck` and `cluster status` all report
+//! these problems.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -29,7 +30,7 @@ const MEASURE_EVERY: Duration = Duration::from_millis(500);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// A count of more sessions than this is reused, so that a console that asks every second does not occupy a processor.
 const MANY_SESSIONS: usize = 50_000;
-/// Such a count is reused for this many times its duration.
+/// A count of many sessions is reused for this many times the time that it took.
 const REUSE_FACTOR: u32 = 20;
 
 /// Makes a problem.
@@ -40,18 +41,18 @@ pub(crate) fn problem(problem: impl Into<String>, next_step: impl Into<String>) 
 /// How many sessions have enough copies on nodes that answer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SessionCopies {
-    /// The lowest `cluster.copies` of all members. While they differ, the cluster can promise no more: each node applies its own
+    /// The lowest `cluster.copies` of all members. While they differ, the cluster can guarantee no more: each node applies its own
     /// value to appends, and any of them can become the leader, which removes further copies.
     pub(crate) wanted: usize,
     /// The fewest complete copies that a session has, or that a new one gets. `None`: there are neither sessions nor disks.
     pub(crate) fewest: Option<usize>,
     /// Sessions with durable blocks or token ids.
     pub(crate) sessions: u64,
-    /// Of these, those with fewer complete copies than wanted.
+    /// Durable sessions with fewer complete copies than wanted.
     pub(crate) short: u64,
-    /// Of these, those without any.
+    /// The sessions in `short` that have no complete copy.
     pub(crate) unreadable: u64,
-    /// Of these, those that no node that is away may have either.
+    /// The sessions in `unreadable` of which no absent node can have a copy either.
     lost: u64,
     /// The nodes that have the other unreadable ones.
     awaited: BTreeSet<MemberId>,
@@ -109,7 +110,7 @@ pub(crate) struct SessionHealth {
     pub(crate) shared: Vec<v1::Problem>,
     /// Problems that only this node knows of.
     pub(crate) own: Vec<v1::Problem>,
-    /// What an operator should know, although it breaks no promise.
+    /// What an operator should know, although it breaks no guarantee.
     pub(crate) warnings: Vec<v1::Problem>,
     lacks_leader: bool,
 }
@@ -133,7 +134,7 @@ impl SessionHealth {
     }
 }
 
-/// Checks whether the promises about sessions are kept.
+/// Checks whether the guarantees for sessions hold.
 pub(crate) struct SessionChecks {
     pub(super) group: SessionGroup,
     pub(super) blocks: Arc<BlockStore>,
@@ -213,7 +214,7 @@ impl SessionChecks {
             for (name, session) in &page {
                 let is_long = session.blocks() >= MAX_BLOCKS || session.token_blocks.len() >= MAX_TEXTS;
                 copies.at_limit += u64::from(session.open && is_long);
-                if self.has_promise(name, session) {
+                if self.needs_durability(name, session) {
                     copies.add(session, &members, || self.durable_bytes(name, session));
                 }
             }
@@ -261,7 +262,7 @@ impl SessionChecks {
     }
 
     /// Whether a session of a client has blocks or token ids that must be on disks.
-    pub(crate) fn has_promise(&self, name: &SessionName, session: &Session) -> bool {
+    pub(crate) fn needs_durability(&self, name: &SessionName, session: &Session) -> bool {
         let is_listed = name.id.as_internal().is_none() && self.blocks.views.any(name.namespace).is_some();
         is_listed && (session.tokens > 0 || session.blocks() > 0 && self.replicas.needs_blocks(name, session))
     }
@@ -271,7 +272,8 @@ impl SessionChecks {
         let members = self.replicas.members();
         let sessions = self.group.stored().of_replica(holder);
         let is_only = |session: &Session| possible_holders(session, &members) == [holder];
-        sessions.iter().filter(|(name, session)| self.has_promise(name, session) && is_only(session)).count() as u64
+        sessions.iter().filter(|(name, session)| self.needs_durability(name, session) && is_only(session)).count()
+            as u64
     }
 
     fn durable_bytes(&self, name: &SessionName, session: &Session) -> u64 {

@@ -35,7 +35,7 @@ const WARNING_PERCENT: u64 = 80;
 /// A garbage collection begins early once the token ids of removed sessions take this percentage of a share.
 const GARBAGE_PERCENT: u64 = 5;
 
-/// See the module.
+/// Evicts implicit sessions that exceed their share of NVMe or of the session table.
 pub(crate) struct ImplicitSessions {
     group: SessionGroup,
     replicas: Arc<Replicas>,

@@ -49,7 +49,7 @@ pub fn stem_in(id: &str) -> Option<&str> {
     stem_of(prefix_in(id)?)
 }
 
-/// The same for a [`prefix`].
+/// Returns the session id in a [`prefix`], or its beginning and hash if the id is too long.
 pub fn stem_of(prefix: &str) -> Option<&str> {
     prefix.strip_suffix(MARK)
 }

@@ -1,4 +1,4 @@
-//! The loop of [`crate::summed_copy`] on x86-64.
+//! Computes a CRC with carry-less multiplication during a copy: the inner loop of [`crate::summed_copy`] on x86-64.
 //!
 //! A CRC is the remainder of a polynomial. Multiplying 128 bytes by a power of x moves them onto the next 128 without changing that
 //! remainder, so a whole range folds into 128 bytes with the same CRC.
@@ -59,7 +59,7 @@ macro_rules! folding_copy {
         ) -> [u32; N] {
             type Lanes = [u8; size_of::<$vector>()];
             type Step = [$vector; STEP_BYTES / size_of::<$vector>()];
-            // SAFETY: any bits are valid vectors and bytes. The caller promises the rest.
+            // SAFETY: any bits are valid vectors and bytes. The caller guarantees the rest.
             unsafe {
                 let factors = transmute::<[[i64; 2]; size_of::<$vector>() / 16], $vector>([FACTORS; _]);
                 // What the earlier bytes contribute to the next 128.

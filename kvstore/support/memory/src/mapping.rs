@@ -29,7 +29,7 @@ pub fn huge_page_bytes() -> usize {
 /// A mapping that ends when this value is dropped. It only hands out its address.
 #[derive(Debug)]
 pub struct SharedMapping {
-    /// These three describe the mapping from the start of its first page on.
+    /// `base`, `len` and `offset` describe the mapping from the start of its first page.
     pub(crate) base: NonNull<u8>,
     pub(crate) len: usize,
     offset: u64,
@@ -40,7 +40,7 @@ pub struct SharedMapping {
 
 // SAFETY: the type owns a range of addresses, and never accesses the memory.
 unsafe impl Send for SharedMapping {}
-// SAFETY: as above.
+// SAFETY: shared references only hand out the address, and never access the memory.
 unsafe impl Sync for SharedMapping {}
 
 impl SharedMapping {
@@ -112,7 +112,7 @@ impl SharedMapping {
             for page in (at..at + len).step_by(huge) {
                 retry_on_intr(|| rustix::fs::fallocate(file, FallocateFlags::empty(), self.offset + page as u64, 1))?;
             }
-            // SAFETY: as above, for a range inside of the mapping.
+            // SAFETY: the range lies inside the mapping, and the advice does not change its content.
             if unsafe { libc::madvise(self.base.as_ptr().wrapping_add(at).cast(), len, libc::MADV_COLLAPSE) } != 0 {
                 let error = io::Error::last_os_error();
                 // A page was busy, and stays small.

@@ -1,4 +1,7 @@
-//! Collects [`BytePeaks`] for [`crate::values`].
+//! Collects the largest magnitudes among the bytes of a part, its [`BytePeaks`].
+//!
+//! In most formats, NaN and infinity have all exponent bits set, so low peaks spare [`crate::values`] a search for
+//! them.
 
 use kvkeep_core::checksum::BytePeaks;
 

@@ -23,7 +23,7 @@ struct AlignedBuffer([u8; BUFFER_BYTES]);
 /// As [`copy_cold_raw`].
 pub unsafe fn copy_summed(to: *mut u8, from: *const u8, len: usize, sums: &mut RunningSums) {
     let fastest = SummingLoop::available().next().unwrap_or(SummingLoop::Buffered);
-    // SAFETY: the caller's promise.
+    // SAFETY: the caller upholds this function's safety contract.
     unsafe { fastest.copy(Access::best(), to, from, len, sums) }
 }
 
@@ -38,7 +38,7 @@ enum SummingLoop {
 }
 
 impl SummingLoop {
-    /// Those that this processor has, from the fastest on.
+    /// The instruction sets that this processor supports, fastest first.
     fn available() -> impl Iterator<Item = Self> {
         let loops = [
             #[cfg(target_arch = "x86_64")]
@@ -63,7 +63,7 @@ impl SummingLoop {
             if next == RANGES {
                 let is_short = range.len() < SUM_CHUNK_BYTES || len - range.start < RANGES * SUM_CHUNK_BYTES;
                 if is_short || access != Access::SideBySide {
-                    // SAFETY: the range is within `len`, and the caller promises the rest.
+                    // SAFETY: the range is within `len`, and the caller guarantees the rest.
                     return unsafe { self.chunks(access, to, from, range.len(), [crc], &mut peaks) }[0];
                 }
                 // SAFETY: the same for all these chunks.
@@ -109,7 +109,7 @@ impl SummingLoop {
                 (_, _, true) => folding::copy_narrow::<N, true, true>,
             };
             let crcs = buffered(0, head, crcs, peaks);
-            // SAFETY: the range is aligned and has whole steps, and the caller promises the rest.
+            // SAFETY: the range is aligned and has whole steps, and the caller guarantees the rest.
             let crcs = unsafe { copy(to.add(head), from.add(head), end - head, crcs, peaks) };
             return buffered(end, len, crcs, peaks);
         }

@@ -1,7 +1,8 @@
 //! Finds NaN and infinity in a part, so that a passing fault of an engine is not stored.
 //!
-//! A pass of its own would double the cost of a put from a GPU. The pass for the checksums therefore collects [`BytePeaks`] while it
-//! waits for memory, which clear nearly every part. Only runs whose peaks leave a doubt are read again.
+//! A pass of its own would double the cost of a put from a GPU. The pass for the checksums therefore notes the largest
+//! bytes ([`BytePeaks`]) while it waits for memory, which rules out such values in nearly every part. Only the
+//! remaining ranges are read again.
 
 use std::sync::Arc;
 

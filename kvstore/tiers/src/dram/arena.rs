@@ -15,12 +15,12 @@ use kvkeep_core::{ChunkSums, Error, ErrorKind, PartMeta, Result, SlotRef};
 use kvkeep_memory::mapping::{HUGETLBFS_MAGIC, TMPFS_MAGIC};
 use parking_lot::{Condvar, Mutex, RwLock};
 
-use super::exposure::{self, FileWatcher};
 use super::file::SlotState;
 use super::folder::{FolderLock, io_error, remove_folder};
 use super::layout::{entry_names, slot_units};
 use super::memory::WritableUnits;
 use super::provision;
+use super::rdma_exposure::{self, FileWatcher};
 use super::recovery::{self, AdoptionReport};
 use super::shared::{ArenaShared, site_of};
 use super::slot::{MappedSite, Pinned, Reserved, SlotEnd};
@@ -313,7 +313,7 @@ impl Arena {
 
     /// Tells a watcher about all present and future files, whatever their size and pages.
     pub fn watch_files(&self, watcher: Arc<dyn FileWatcher>) {
-        exposure::watch_files(self.shared(), watcher);
+        rdma_exposure::watch_files(self.shared(), watcher);
     }
 
     /// Waits until the provisioner has created all files that it can create now. `false`: this took longer than `timeout`.

@@ -3,9 +3,9 @@
 //!
 //! Read in this order: [`ArenaConfig`] and [`NoRoom`] (here) -> `layout` (format of a file) -> `memory` (the mapping, and
 //! all `unsafe` code) -> `slot_ref` (references to slots) -> `file` (holes and extents of one file) -> `state` (the
-//! allocator) -> `supply` (a tenant's next file) -> [`slot`](Reserved) (a slot while it is written or read) -> `shared` -> `folder`, `provision`
+//! allocator) -> `file_orders` (a tenant's next file) -> [`slot`](Reserved) (a slot while it is written or read) -> `shared` -> `folder`, `provision`
 //! (creation and removal of files) -> `recovery` (files of an earlier run) -> `reclaim` (which parts to evict for a slot) ->
-//! [`arena`](Arena) (the public interface) -> `usage`, `pages` (metrics) -> `exposure` (RDMA).
+//! [`arena`](Arena) (the public interface) -> `usage`, `pages` (metrics) -> `rdma_exposure` (RDMA).
 //!
 //! ```text
 //! reserve ─> Reserved ── write_at | io_buf ─> publish ─> SlotRef ── pin ─> Pinned (Deref, Bytes, io_buf)
@@ -23,13 +23,14 @@
 
 mod abandoned;
 mod arena;
-mod exposure;
 mod file;
+mod file_orders;
 mod folder;
 mod layout;
 mod memory;
 mod pages;
 mod provision;
+mod rdma_exposure;
 mod reclaim;
 mod recovery;
 mod release_0_1;
@@ -37,7 +38,6 @@ mod shared;
 mod slot;
 mod slot_ref;
 mod state;
-mod supply;
 mod usage;
 
 use std::fmt;
@@ -47,8 +47,8 @@ use kvkeep_core::{Error, ErrorKind, Result};
 
 pub use abandoned::{ABANDONED_AFTER, Abandoned};
 pub use arena::{Arena, Slots};
-pub use exposure::FileWatcher;
 pub use memory::UNIT_BYTES;
+pub use rdma_exposure::FileWatcher;
 pub use recovery::AdoptionReport;
 pub use slot::{MappedSite, Pinned, Reserved};
 pub use slot_ref::Purpose;

@@ -13,11 +13,11 @@ use kvkeep_core::{Error, ErrorKind, Result, TenantId};
 use parking_lot::MutexGuard;
 
 use super::file::ArenaFile;
+use super::file_orders::FileOrder;
 use super::folder::{io_error, path_of};
 use super::memory::ArenaMapping;
 use super::shared::ArenaShared;
 use super::state::{AllocatorState, FileEntry, GROW_RETRY, SPARE_FILES};
-use super::supply::FileOrder;
 use crate::io::disk::{MAX_REGISTERED_BUFFERS, Registrar};
 
 /// Most threads that create spare files.

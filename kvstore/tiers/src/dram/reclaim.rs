@@ -13,9 +13,9 @@ use kvkeep_core::ids::{PartId, TenantId};
 
 use super::ArenaConfig;
 use super::file::{ArenaFile, SlotExtent, SlotState, slots_that_fit};
+use super::file_orders::{self, NextFile};
 use super::layout::entry_id;
 use super::state::{AllocatorState, PROMISE};
-use super::supply::{self, NextFile};
 
 /// Extents to empty, and the cost.
 struct ReclaimCandidate {
@@ -45,7 +45,7 @@ pub(super) fn candidates(
     state.roll_window(now);
     state.pressed = Some(state.window);
     let next = NextFile::of(state, config, tenant, units);
-    let short_bytes = next.needed.saturating_sub(supply::available_bytes(state, config, tenant, now)).max(1);
+    let short_bytes = next.needed.saturating_sub(file_orders::available_bytes(state, config, tenant, now)).max(1);
     let mut places = Vec::from_iter(state.files_of(tenant).flat_map(|file| runs(state, file, units, now)));
     let may_go = |file: &&ArenaFile| match file.tenant {
         Some(owner) if owner == tenant => places.is_empty() && !file.could_hold(units),

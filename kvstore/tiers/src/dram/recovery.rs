@@ -17,7 +17,6 @@ use kvkeep_core::{PartMeta, Result, SlotRef};
 use kvkeep_memory::cold_sums::cold_sums;
 
 use super::MAX_FILE_BYTES;
-use super::exposure::erase_unused;
 use super::file::{ArenaFile, SlotState};
 use super::folder::{index_of, io_error, path_of};
 use super::layout::{
@@ -25,6 +24,7 @@ use super::layout::{
     slot_units,
 };
 use super::memory::{ArenaMapping, ReadableUnits, Taken, UNIT_BYTES};
+use super::rdma_exposure::erase_unused;
 use super::release_0_1;
 use super::shared::ArenaShared;
 use super::slot::SlotEnd;

@@ -8,11 +8,11 @@ use kvkeep_core::{ChunkSums, Error, ErrorKind, PartMeta, Result, SlotRef};
 use parking_lot::{Condvar, Mutex, RwLock};
 
 use super::ArenaConfig;
-use super::exposure::FileWatcher;
 use super::file::{SlotExtent, SlotState};
 use super::folder::FolderLock;
 use super::layout::{decode_entry, encode_entry};
 use super::memory::{ReadableUnits, UNIT_BYTES};
+use super::rdma_exposure::FileWatcher;
 use super::slot::{MappedSite, SlotEnd};
 use super::state::AllocatorState;
 use crate::io::disk::Registrar;

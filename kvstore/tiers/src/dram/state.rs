@@ -3,7 +3,7 @@
 //!
 //! A reservation tries, in this order: a free slot of its size -> a new extent in a hole of the tenant's files -> the same
 //! after empty extents of other sizes were turned into holes -> a spare file -> a free slot that is at most
-//! [`LARGER_SLOT_PERCENT`] larger -> an ordered file (see `supply`). The first step is O(1). The others happen once per extent.
+//! [`LARGER_SLOT_PERCENT`] larger -> an ordered file (see `file_orders`). The first step is O(1). The others happen once per extent.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::ops::Bound::{Excluded, Included};
@@ -12,11 +12,11 @@ use std::time::{Duration, Instant};
 use kvkeep_core::ids::TenantId;
 
 use super::file::{ArenaFile, SlotExtent, SlotState};
+use super::file_orders::{self, Claims, NextFile};
 use super::layout::slot_units;
 use super::memory::{ReadableUnits, UNIT_BYTES};
 use super::slot::SlotEnd;
 use super::slot_ref::{MAX_FILES, MAX_GENERATION, Purpose, SlotAt};
-use super::supply::{self, Claims, NextFile};
 use super::{ArenaConfig, NoRoom, NoRoomReason, ReclaimHint};
 
 /// Spare files that are kept ready, so that a reservation never waits for memory from the kernel.
@@ -439,10 +439,10 @@ impl AllocatorState {
 
     /// Assigns a spare file to the tenant, if one is large enough for such a slot and not reserved for another tenant.
     fn claim_spare(&mut self, config: &ArenaConfig, tenant: TenantId, units: u32, now: Instant) -> bool {
-        if self.claims.has_order(tenant) || !supply::takes_spares(self, config, tenant, units, now) {
+        if self.claims.has_order(tenant) || !file_orders::takes_spares(self, config, tenant, units, now) {
             return false;
         }
-        let available = supply::available_bytes(self, config, tenant, now);
+        let available = file_orders::available_bytes(self, config, tenant, now);
         let fits = |file: &ArenaFile| file.bytes() <= available && file.could_hold(units);
         let Some(at) = self.spares.iter().position(|index| self.file(*index).is_some_and(fits)) else { return false };
         let index = self.spares.swap_remove(at);
@@ -481,13 +481,13 @@ impl AllocatorState {
     fn no_slot(&mut self, config: &ArenaConfig, tenant: TenantId, units: u32, now: Instant) -> NoRoom {
         let want = u64::from(units) * UNIT_BYTES as u64;
         let growing = NoRoom { reason: NoRoomReason::Growing, short_bytes: want, hint: None };
-        if self.is_spare_coming(config, now) && supply::takes_spares(self, config, tenant, units, now) {
+        if self.is_spare_coming(config, now) && file_orders::takes_spares(self, config, tenant, units, now) {
             if self.coming_spares >= self.wanted_spares {
                 self.wanted_spares = (self.wanted_spares + 1).min(super::provision::threads());
             }
             return growing;
         }
-        if self.claims.has_order(tenant) || supply::order(self, config, tenant, units, now) {
+        if self.claims.has_order(tenant) || file_orders::order(self, config, tenant, units, now) {
             return growing;
         }
         self.pressed = Some(self.window);

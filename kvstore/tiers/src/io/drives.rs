@@ -37,7 +37,8 @@ struct DriveHealth {
     has_failed_read: AtomicBool,
 }
 
-/// See the module. A set of one drive behaves exactly like its disk, because no other could take over.
+/// The drives of one store, presented as one disk. A set of one drive behaves exactly like that drive, because no other
+/// could take over.
 pub struct DriveSet {
     drives: Vec<(Drive, Arc<DriveHealth>)>,
     /// The drive of each file that was listed or created.
@@ -88,8 +89,9 @@ impl DriveSet {
         (0..self.count()).filter(|drive| !self.has_failed(*drive))
     }
 
-    /// The same drives, beginning with another one at each call. Parts that are written together are also read together, so they
-    /// belong on different drives. Drives that cannot grow come last, since they would pass their turns to the same neighbour.
+    /// The drives that have not failed, beginning with another one at each call. Parts that are written together are
+    /// also read together, so they belong on different drives. Drives that cannot grow come last, since they would pass
+    /// their turns to the same neighbour.
     pub(crate) fn writable_in_turn(&self) -> Vec<usize> {
         let (mut growing, others): (Vec<_>, Vec<_>) = self.writable().partition(|drive| self.drive(*drive).may_grow);
         let first = self.turn.fetch_add(1, Ordering::Relaxed) % growing.len().max(1);
@@ -144,7 +146,7 @@ impl Disk for DriveSet {
         self.drive(drive).disk.open(name).map(|(file, bytes)| (file.on(drive), bytes))
     }
 
-    /// Also fails if two drives have a file of the same name.
+    /// Lists the files of all drives. Fails if two drives have a file of the same name.
     fn list(&self) -> Result<Vec<(String, u64)>> {
         let mut all = Vec::new();
         let mut names = HashMap::new();

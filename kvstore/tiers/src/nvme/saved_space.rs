@@ -1,5 +1,7 @@
-//! What an open learns about the space of a device from its whole index, saved after a close. The next open needs no scan if neither
-//! the index nor the segments have changed since.
+//! Saves the map of a device's free space when it closes.
+//!
+//! Rebuilding that map takes a scan of the whole index. The next open skips the scan if neither the index nor the
+//! segments have changed since.
 //!
 //! Numbers are little-endian:
 //!

@@ -29,7 +29,7 @@ use crate::io::{Disk as _, IoBuf};
 const MAX_BATCH: usize = 1 << 16;
 /// Most moves that run at the same time.
 const MAX_MOVES: u64 = 32;
-/// Most bytes of these moves, unless one alone is larger.
+/// Most bytes that are being moved at the same time, unless one part alone is larger.
 const MAX_MOVING_BYTES: u64 = 64 << 20;
 
 /// Result of a shrink.

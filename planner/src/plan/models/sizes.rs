@@ -119,7 +119,7 @@ pub fn of(config: &ModelConfig, quantization: Option<&Quantization>) -> anyhow::
 struct Parameters {
     embeddings: f64,
     layers: f64,
-    /// Those of the layers that belong to the experts which a token does not use.
+    /// The layers' parameters in the experts that a token does not use.
     idle: f64,
 }
 

@@ -1,4 +1,4 @@
-//! What the voters of the raft groups mean for an operator.
+//! Tells an operator how many more voters the raft groups can lose, and which removed nodes still vote.
 
 use kvkeep_proto::v1;
 use kvkeep_raft::Member;

@@ -10,7 +10,8 @@ use parking_lot::Mutex;
 const MAX_IDLE: usize = 128;
 /// A connection is closed after this time without a call.
 const CLOSE_AFTER: Duration = Duration::from_secs(10);
-/// The same for the last one of a tenant, with which the other node ends the tenant's leases.
+/// A tenant's last connection may stay idle for this long, because the other node ends the tenant's leases when it
+/// closes.
 const CLOSE_LAST_AFTER: Duration = Duration::from_secs(120);
 
 struct IdleCall<C> {

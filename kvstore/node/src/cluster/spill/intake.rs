@@ -1,4 +1,7 @@
-//! [`Intake`]: copies the parts of the offers that this node has accepted, as fast as its drives write them.
+//! Receives the blocks that other nodes spill to this one.
+//!
+//! A node that lacks space offers blocks to another. [`Intake`] copies the parts of accepted offers, no faster than
+//! this node's drives write them.
 //!
 //! No speed is measured or assumed. A call begins when the write-behind queue has room for its parts, and the drives empty that queue.
 
@@ -37,7 +40,7 @@ pub(super) struct AcceptedOffer {
     pub prefix: OfferedPrefix,
 }
 
-/// See the module.
+/// Copies the parts that other nodes spill to this one, at the pace of its drives.
 pub(super) struct Intake {
     cluster: Arc<Cluster>,
     blocks: Arc<BlockStore>,

@@ -15,7 +15,7 @@ use tokio::sync::oneshot;
 
 use super::rdma_reads::RdmaReads;
 use super::replies::{HolderAnswer, read_part};
-use super::wanted::{Arrival, WantedPart};
+use super::wanted_parts::{Arrival, WantedPart};
 use crate::rdma::RdmaLink;
 use crate::telemetry::traces::CallSpan;
 

@@ -8,7 +8,7 @@ use kvkeep_wire::calls::CallError;
 
 use super::call::read_parts;
 use crate::cluster::RemoteNode;
-use crate::cluster::links::usable_links;
+use crate::cluster::rdma_links::usable_links;
 use crate::cluster::remote::RemoteBlocks;
 
 impl RemoteBlocks {

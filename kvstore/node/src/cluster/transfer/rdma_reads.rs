@@ -13,7 +13,7 @@ use kvkeep_store::BlockStore;
 use kvkeep_store::read_coalescing::ReadOutcome;
 use tokio::task::JoinHandle;
 
-use super::wanted::{AnnouncedPart, Arrival, WantedPart};
+use super::wanted_parts::{AnnouncedPart, Arrival, WantedPart};
 use crate::rdma::RdmaLink;
 
 /// The reads of the parts that the other node has lent.

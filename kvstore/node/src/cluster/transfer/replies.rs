@@ -16,8 +16,8 @@ use kvkeep_wire::calls::{CallConnection, CallError};
 use kvkeep_wire::convert;
 use kvkeep_wire::reader::FrameReader;
 
-use super::wanted::{AnnouncedPart, Arrival, PartUse, WantedPart};
-use crate::cluster::landing::ClientMemory;
+use super::wanted_parts::{AnnouncedPart, Arrival, PartUse, WantedPart};
+use crate::cluster::client_memory::ClientMemory;
 
 /// What the replies for a part amount to.
 pub(super) enum HolderAnswer {

@@ -1,4 +1,5 @@
-//! Escapes for AVX2 and NEON, which cannot compress or expand a vector.
+//! Saves and restores *escapes*, the rare exponents that the codec must store in full. This is for AVX2 and NEON, which
+//! cannot compress or expand a vector.
 //!
 //! A loop over the few escapes of each group would mispredict its end. So the positions of the escapes of many groups are collected
 //! without branches, and one loop then handles all of them.

@@ -1,15 +1,18 @@
-//! Separates what observations show from what is chance.
+//! Estimates how likely blocks are to be reused, without mistaking noise for a pattern.
 //!
-//! A bucket of one class sees few requests, so its share of uses is mostly noise, and the index, which looks for the best range of
-//! ages, would chase every peak of it. A class therefore begins with the hazards of a more general one, and they are scaled only where
-//! the uses around an age differ from the expected ones by more than chance explains. Classes that do not differ keep equal hazards,
-//! which orders their blocks by age alone.
+//! The policy sorts blocks into classes, and their ages into buckets. A *hazard* is the probability that a block is
+//! reused in a bucket, once it has reached that age. One bucket of one class sees few requests, so its measured hazard
+//! is mostly noise, and a policy that looks for the best range of ages would chase every peak.
+//!
+//! A class therefore begins with the hazards of a more general one, which are scaled only where the uses around an age
+//! differ from the expected ones by more than chance explains. Classes that do not differ keep equal hazards, which
+//! orders their blocks by age alone.
 
 use super::ages::BUCKETS;
 
-/// How much it takes to change hazards.
+/// How strongly the hazards of a class are pulled towards those of the more general one.
 #[derive(Clone, Copy)]
-pub(super) struct Doubt {
+pub(super) struct Shrinkage {
     /// The general hazards count as this many reused prompts.
     pub prior: f64,
     /// A difference counts from this χ² on.
@@ -19,7 +22,7 @@ pub(super) struct Doubt {
 /// The weight of a bucket relative to its nearer neighbour, in each pass. The first finds the level, and the second the shape.
 const DECAYS: [f64; 2] = [0.85, 0.7];
 /// A single bucket needs strong evidence, such as that of clients on a timer.
-const SINGLE_BUCKET: Doubt = Doubt { prior: 1.0, threshold: 25.0 };
+const SINGLE_BUCKET: Shrinkage = Shrinkage { prior: 1.0, threshold: 25.0 };
 
 /// The observations of a class by age, in prompts.
 pub(super) struct Evidence {
@@ -29,22 +32,22 @@ pub(super) struct Evidence {
 
 impl Evidence {
     /// The hazards of the class, given those of a more general one.
-    pub(super) fn refine(&self, general: [f64; BUCKETS], doubt: Doubt) -> [f64; BUCKETS] {
-        let smooth = DECAYS.into_iter().fold(general, |hazards, decay| self.correct(hazards, decay, doubt));
+    pub(super) fn refine(&self, general: [f64; BUCKETS], shrinkage: Shrinkage) -> [f64; BUCKETS] {
+        let smooth = DECAYS.into_iter().fold(general, |hazards, decay| self.correct(hazards, decay, shrinkage));
         self.correct(smooth, 0.0, SINGLE_BUCKET)
     }
 
-    fn correct(&self, hazards: [f64; BUCKETS], decay: f64, doubt: Doubt) -> [f64; BUCKETS] {
+    fn correct(&self, hazards: [f64; BUCKETS], decay: f64, shrinkage: Shrinkage) -> [f64; BUCKETS] {
         let used = with_neighbours(self.used, decay);
         let expected = with_neighbours(std::array::from_fn(|k| self.at_risk[k] * hazards[k]), decay);
         std::array::from_fn(|k| {
             let excess = used[k] - expected[k];
-            let chance = doubt.threshold * used[k].midpoint(expected[k]);
+            let chance = shrinkage.threshold * used[k].midpoint(expected[k]);
             if excess.powi(2) <= chance {
                 return hazards[k];
             }
             let believed = excess * (1.0 - (chance / excess.powi(2)).powi(2));
-            (hazards[k] * (1.0 + believed / (expected[k] + doubt.prior))).min(1.0)
+            (hazards[k] * (1.0 + believed / (expected[k] + shrinkage.prior))).min(1.0)
         })
     }
 }
@@ -70,7 +73,7 @@ mod tests {
 
     fn refined(at_risk: f64, used: impl FnMut(usize) -> f64) -> [f64; BUCKETS] {
         let evidence = Evidence { used: std::array::from_fn(used), at_risk: [at_risk; BUCKETS] };
-        evidence.refine(GENERAL, Doubt { prior: 10.0, threshold: 1.0 })
+        evidence.refine(GENERAL, Shrinkage { prior: 10.0, threshold: 1.0 })
     }
 
     #[test]

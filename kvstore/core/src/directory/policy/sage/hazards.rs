@@ -10,14 +10,14 @@
 use super::ages::{Ages, BUCKETS};
 use super::calendar::Calendar;
 use super::classes::{CLASSES, COARSE, ClassId, ClassKind, HISTORY, NOISES, TRUSTS, USE_STEPS};
-use super::evidence::{Doubt, Evidence};
+use super::evidence::{Evidence, Shrinkage};
 use crate::ids::Instant;
 
 /// What it takes for ordinary blocks to depart from the first assumption, for a coarse class to depart from them, and for a class
 /// to depart from its coarse class.
-const ORDINARY_DOUBT: Doubt = Doubt { prior: 1.0, threshold: 0.5 };
-const COARSE_DOUBT: Doubt = Doubt { prior: 2.0, threshold: 4.0 };
-const CLASS_DOUBT: Doubt = Doubt { prior: 12.0, threshold: 1.2 };
+const ORDINARY_SHRINKAGE: Shrinkage = Shrinkage { prior: 1.0, threshold: 0.5 };
+const COARSE_SHRINKAGE: Shrinkage = Shrinkage { prior: 2.0, threshold: 4.0 };
+const CLASS_SHRINKAGE: Shrinkage = Shrinkage { prior: 12.0, threshold: 1.2 };
 /// The first coarse classes have the *ordinary* blocks. The others contain the system prompts, which would distort the rest.
 const ORDINARY: usize = 4;
 /// All hints of a kind count as this many requests of one of its classes.
@@ -221,7 +221,8 @@ impl Observations {
         };
         let first =
             |k| FIRST_USES * ages.width_ms(k) as f64 / (FIRST_AGE_MS + (ages.start_ms(k) + ages.width_ms(k)) as f64);
-        let ordinary = self.evidence(&observed, |_, c| c < ORDINARY).refine(std::array::from_fn(first), ORDINARY_DOUBT);
+        let ordinary =
+            self.evidence(&observed, |_, c| c < ORDINARY).refine(std::array::from_fn(first), ORDINARY_SHRINKAGE);
         let mut coarse = [ordinary; COARSE];
         for c in 0..COARSE {
             let general = match c {
@@ -229,14 +230,14 @@ impl Observations {
                 _ if c < ORDINARY => ordinary,
                 _ => coarse[c - 1],
             };
-            coarse[c] = self.evidence(&observed, |_, other| other == c).refine(general, COARSE_DOUBT);
+            coarse[c] = self.evidence(&observed, |_, other| other == c).refine(general, COARSE_SHRINKAGE);
         }
         let ended = ended.map(|seen| seen.hazards(coarse_prior, |k| ordinary[k] * ENDED_BELIEF));
         let mut index: HitRates = Box::new([[0.0; BUCKETS]; CLASSES]);
         for (class, seen) in observed.iter().enumerate() {
             let hazards = match ClassId(class as u8).sort() {
                 ClassKind::History { coarse: c } => {
-                    level_off(self.evidence(&observed, |other, _| other == class).refine(coarse[c], CLASS_DOUBT))
+                    level_off(self.evidence(&observed, |other, _| other == class).refine(coarse[c], CLASS_SHRINKAGE))
                 }
                 ClassKind::Ended { trust } => level_off(seen.hazards(class_prior, |k| ended[trust][k])),
                 ClassKind::Due { noise, due } => seen.hazards(class_prior, |k| {

@@ -1,4 +1,5 @@
-//! Loads the [`GatherKernel`], and tries it before any block depends on it.
+//! Loads the [`GatherKernel`] and tests it, so that a GPU on which it does not work is found before any block depends
+//! on it.
 
 use std::ptr::NonNull;
 

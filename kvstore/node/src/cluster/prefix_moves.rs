@@ -1,4 +1,4 @@
-//! [`PrefixMoves`]: decides which node keeps a prefix that one has read from another.
+//! Decides which node keeps a prefix after one node has read it from another, because two copies would waste space.
 //!
 //! ```text
 //! holder                                          reader
@@ -32,7 +32,8 @@ const CHECK_EVERY: Duration = Duration::from_millis(50);
 enum MoveSide {
     /// The move is complete when this node has the next block with parts.
     Reader { next: Digest },
-    /// It is complete when another node advertises both blocks of one of these pairs: one of the prefix, and one after it.
+    /// The move is complete when another node advertises both blocks of one of these pairs: one of the prefix, and one
+    /// after it.
     Holder { pairs: Vec<[PrefixHash; 2]>, looked_up: kvkeep_core::Instant },
 }
 
@@ -43,7 +44,7 @@ struct WaitingMove {
     began: Instant,
 }
 
-/// See the module.
+/// Tracks the prefixes that may be moving to or from this node.
 pub(crate) struct PrefixMoves {
     cluster: Arc<Cluster>,
     blocks: Arc<BlockStore>,

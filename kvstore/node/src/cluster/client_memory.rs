@@ -1,4 +1,5 @@
-//! [`ClientMemory`]: receives a part of another node in the registered memory of a client.
+//! Receives a part from another node straight into a client's registered memory, which saves a copy if this node does
+//! not keep the part.
 //!
 //! The cancel flag is held only while bytes that have arrived are copied, so a client gets its memory back at once even if the
 //! other node hangs in the middle of a part.

@@ -65,9 +65,9 @@ impl Claims {
 
 /// The sizes that a tenant's next file can have, in bytes.
 pub(super) struct NextFile {
-    /// Its size if there is enough memory.
+    /// The size if there is enough memory.
     pub(super) wanted: u64,
-    /// Its size otherwise.
+    /// The size if memory is short.
     reduced: u64,
     /// The available memory without which the tenant gets no file.
     pub(super) needed: u64,

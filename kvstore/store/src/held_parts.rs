@@ -1,5 +1,5 @@
-//! [`HeldParts`]: new parts that wait in DRAM until the cluster has chosen the node whose disk gets them. Writing them here first
-//! would evict blocks for space that is free again a moment later.
+//! Holds new parts in DRAM until the cluster has chosen the node whose disk gets them. Writing them here first would
+//! evict blocks for space that is free again a moment later.
 //!
 //! They are readable meanwhile, and take the usual way to this node's disk as soon as a put or read lacks memory that no queued
 //! write will free.
@@ -43,7 +43,7 @@ pub struct HeldPart {
     _shares: OwnedSemaphorePermit,
 }
 
-/// See the module.
+/// The new parts that wait in DRAM until a node is chosen for them.
 pub struct HeldParts {
     storage: Arc<Storage>,
     queue: Arc<WriteQueue>,

@@ -1,4 +1,7 @@
-//! Promises that the directory has and the NVMe index may still lack.
+//! Tracks changes of retention that a crash would still undo.
+//!
+//! A part's *promise* says how durably and how long it is kept. It changes in the directory first and in the NVMe index
+//! later, and must not be acknowledged in between.
 
 use std::collections::HashMap;
 

@@ -45,7 +45,7 @@ impl DurableParts {
         }
     }
 
-    /// Fails if one of them does not fit into a slot in DRAM, through which it is read.
+    /// Fails if a durable part does not fit into a slot in DRAM, through which it is read.
     pub(super) fn refuse_too_large(&self, config: &StoreConfig) -> Result<()> {
         if u64::from(self.largest) <= config.limits.max_part_bytes.0 {
             return Ok(());

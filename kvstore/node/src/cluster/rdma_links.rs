@@ -1,5 +1,7 @@
-//! Connects each card of this node with the card at the same index of every other node, and again after a failure. This happens
-//! in the background, so that no get waits for a network that does not work.
+//! Maintains the RDMA connections to the other nodes.
+//!
+//! Each network card of this node is connected with the card at the same index of every other node, and again after a
+//! failure. This happens in the background, so that no get waits for a network that does not work.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Tries the driver's calls before any block depends on them.
+//! Tests the driver's calls at the start, so that one that does not work is found before any block depends on it.
 
 use std::ptr::NonNull;
 

@@ -1,4 +1,4 @@
-//! What the arena needs if other hosts can read its files through a network card.
+//! Keeps confidential bytes out of an arena that other hosts can read through RDMA.
 //!
 //! A card exposes whole files, including their tables and free slots. Confidential bytes must therefore never enter a file
 //! ([`Reserved::hide`](super::Reserved::hide)), and whatever an earlier run has left of them is erased.

@@ -31,7 +31,7 @@ use super::removal::Remover;
 use super::reservations::Reservations;
 use super::retention::BlockRetention;
 use super::scrub::Scrubber;
-use super::sharing::SharedEviction;
+use super::shared_eviction::SharedEviction;
 use super::storage::Storage;
 use super::tasks::Tasks;
 use super::usage::RefusedBytes;
@@ -75,8 +75,14 @@ impl BlockStore {
         let nvme_writer = NvmeWriter::new(&storage, &views, &claims, &quotas, &nvme_evictor, &compression, nvme_bytes);
         let depth = config.nvme.write_behind_depth.saturating_mul(config.nvme.drives());
         let write_behind = WriteBehind::new(&storage, &write_queue, &claims, &nvme_writer, &dram_evictor, depth);
-        let held =
-            super::held::HeldParts::new(&storage, &write_queue, &write_behind, &dram_evictor, &remover, &config.dram);
+        let held = super::held_parts::HeldParts::new(
+            &storage,
+            &write_queue,
+            &write_behind,
+            &dram_evictor,
+            &remover,
+            &config.dram,
+        );
         let promises = Promises::new(&storage, &clock, &unsaved, &claims, &remover, &nvme_writer.refused);
         let promoter = Promoter::new(&storage, &dram_evictor);
         let prefetcher = Prefetcher::new(&storage, &promoter, limits.max_prefetch_queue);

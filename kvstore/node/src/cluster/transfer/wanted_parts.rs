@@ -10,7 +10,7 @@ use kvkeep_tiers::dram::Reserved;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use crate::cluster::landing::ClientMemory;
+use crate::cluster::client_memory::ClientMemory;
 use crate::telemetry::traces::CallSpan;
 
 /// Maximum number of parts in one get.

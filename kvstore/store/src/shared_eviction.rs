@@ -1,4 +1,5 @@
-//! [`SharedEviction`]: what the nodes of a cluster tell each other about eviction, so that they act as one cache.
+//! Lets the nodes of a cluster evict as one cache. The cluster's code cannot lock the directory, so it reads and
+//! influences the order of eviction through [`SharedEviction`].
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,7 +12,8 @@ use super::SLICE_KEYS;
 use super::clock::Clock;
 use super::storage::Storage;
 
-/// See the module. [`DirectoryEviction`](kvkeep_core::directory::DirectoryEviction) and [`PooledDirectory`] describe the calls.
+/// The cluster's access to this store's eviction. [`DirectoryEviction`](kvkeep_core::directory::DirectoryEviction) and
+/// [`PooledDirectory`] describe the calls.
 pub struct SharedEviction {
     pub(super) storage: Arc<Storage>,
     pub(super) clock: Arc<Clock>,

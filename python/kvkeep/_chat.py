@@ -188,7 +188,8 @@ def _converse(gateway: _Gateway, flags: argparse.Namespace, conversation: str) -
 
 
 def _find_gateway() -> str:
-    served, default = _running.addresses("gateway"), urllib.parse.urlsplit(DEFAULT_URL)
+    served = _running.addresses("gateway")
+    default = urllib.parse.urlsplit(DEFAULT_URL)
     # The gateway on the default port may speak TLS.
     if on_default := [url for url in served if urllib.parse.urlsplit(url).netloc == default.netloc]:
         return on_default[0]

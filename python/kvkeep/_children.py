@@ -1,4 +1,4 @@
-"""Programs that run and end together."""
+"""Supervises the programs that a command starts, so that they run and end together."""
 
 import contextlib
 import ctypes

@@ -27,7 +27,10 @@ class _Demo:
     """Runs the commands that a user would type, with a folder of their own."""
 
     def __init__(self, model: str, folder: Path, children: Children) -> None:
-        self._model, self._children, self._data, self.log = model, children, folder / "data", folder / "log"
+        self._model = model
+        self._children = children
+        self._data = folder / "data"
+        self.log = folder / "log"
         # The user's own settings would point the programs at another server.
         theirs = re.compile(r"KVKEEP_(?!KVKEEPD$)|LLAMA_ARG_|(LLAMA|VLLM)_API_KEY")
         self._environment = {name: value for name, value in os.environ.items() if not theirs.match(name)}

@@ -195,7 +195,8 @@ def _translated(
     """Returns keyword arguments with today's names and values. `shown`: the format of an old name in messages."""
     result = dict(given)
     for old in [name for name in given if name in renamed]:
-        new, value = renamed[old], result.pop(old)
+        new = renamed[old]
+        value = result.pop(old)
         if new in given:
             raise error(f"{shown.format(old)} is the deprecated name of {new}, and both are set: keep only {new}")
         if isinstance(value, str) and value in VALUES.get(old, ()):

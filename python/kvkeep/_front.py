@@ -1,4 +1,7 @@
-"""The flags with which an engine would face its clients. Behind a gateway, they apply to the gateway instead."""
+"""Moves the flags that concern clients, such as the address, from an engine to its gateway.
+
+Users write these flags for the engine, but with a gateway in front of it, the gateway is what clients connect to.
+"""
 
 import ipaddress
 import itertools
@@ -32,7 +35,9 @@ class Command:
 
     def take(self, *names: str) -> list[str]:
         """Removes flags and variables. Returns the values of the flags, or else that of the first variable."""
-        values, kept, rest = [], [], self.arguments
+        values = []
+        kept = []
+        rest = self.arguments
         while rest:
             argument, *rest = rest
             if not argument.startswith("-") or name_of(argument) not in names:
@@ -65,7 +70,8 @@ class Front:
         given = {setting: engine.take(*names) for setting, names in _NAMES.items()}
         for flag in filter(_UNSUPPORTED.fullmatch, [*map(name_of, engine.arguments), *engine.environment]):
             raise ServeError(f"the gateway has nothing like {flag}. Leave out either it or --conversations")
-        host, port = ["127.0.0.1", *given["host"]][-1].strip("[]"), ["8100", *given["port"]][-1]
+        host = ["127.0.0.1", *given["host"]][-1].strip("[]")
+        port = ["8100", *given["port"]][-1]
         if not re.fullmatch(r"[0-9]{1,5}", port) or int(port) > _MAX_PORT:
             raise ServeError(f"--port must be a number from 0 to {_MAX_PORT}, not {port}")
         keys = [key.strip() for text in given["keys"] for key in text.split(",")]

@@ -1,4 +1,4 @@
-"""What the defaults must know about the host. Importing PyTorch would take seconds."""
+"""Detects the hardware on which the defaults of `kvkeep serve` depend, without PyTorch, whose import takes seconds."""
 
 import contextlib
 import importlib.util

@@ -66,8 +66,8 @@ class Launch:
 
 def add_flags(parser: argparse.ArgumentParser) -> None:
     kinds = parser.add_mutually_exclusive_group()
-    for kind, promise in _SESSION_KINDS.items():
-        kinds.add_argument(f"--{kind}", dest="sessions", action="store_const", const=kind, help=promise)
+    for kind, description in _SESSION_KINDS.items():
+        kinds.add_argument(f"--{kind}", dest="sessions", action="store_const", const=kind, help=description)
     parser.add_argument("--data-dir", metavar="DIR", help="folder of the cache (default: ~/.local/share/kvkeep)")
     parser.add_argument("--dram", metavar="SIZE", help="memory for the cache (default: a quarter of what is available)")
     parser.add_argument(
@@ -206,7 +206,7 @@ def launch_of(flags: argparse.Namespace, endpoint: str, for_vllm: Sequence[str])
     if transfer["kv_connector"] == _offloading.CONNECTOR and f'"{_offloading.CONNECTOR}"' in json.dumps(theirs):
         raise NoCache(f"here, {_AS_TIER}, and {_TRANSFER} has one already. Add KVKeepTier to its secondary_tiers")
     if theirs is not None:
-        # The first connector that finds a prompt loads it, and theirs may have been promised it.
+        # The first connector that finds a prompt loads it, and a prefill engine may have sent it to theirs.
         outer = {name: theirs.pop(name) for name in ("engine_id",) if name in theirs}
         outer |= {"kv_role": theirs.get("kv_role", "kv_both"), "kv_connector": "MultiConnector"}
         transfer = common | outer | {"kv_connector_extra_config": {"connectors": [theirs, transfer]}}
@@ -273,7 +273,9 @@ def has_flag(arguments: Sequence[str], *flags: str) -> bool:
 
 def _without_transfer(given: Sequence[str]) -> tuple[list[str], dict[str, Any] | None]:
     """Returns the other arguments, and the user's own connector."""
-    arguments, theirs, rest = [], None, iter(given)
+    arguments = []
+    theirs = None
+    rest = iter(given)
     fields: dict[str, Any] = {}
     for argument in rest:
         name, is_pair, text = argument.partition("=")
@@ -385,7 +387,8 @@ def _limit_cpu_cache(launch: Launch) -> None:
 
 
 def masked(given: Sequence[str]) -> list[str]:
-    arguments, is_secret = [], False
+    arguments = []
+    is_secret = False
     for argument in given:
         if argument.startswith("-"):
             is_secret = any(word in name_of(argument) for word in ("-key", "password")) or name_of(argument).endswith(

@@ -126,19 +126,22 @@ class _Engine:
         for option in (socket.SO_REUSEADDR, socket.SO_REUSEPORT):
             reserved.setsockopt(socket.SOL_SOCKET, option, 1)
         reserved.bind((_LOOPBACK, 0))
-        self._port, self.key = reserved.getsockname()[1], secrets.token_hex(16)
+        self._port = reserved.getsockname()[1]
+        self.key = secrets.token_hex(16)
         self.gateway_flags = [f"--engine=http://{_LOOPBACK}:{self._port}"]
         kind = [f"--{flags.sessions}"] if flags.sessions else []
         if is_llama:
             slots = (given.take("--slot-save-path") or [cleanup.enter_context(_llama.slot_folder())])[-1]
-            self.name, self.command = "llama-server", [*_llama.command(given), "--slot-save-path", slots]
+            self.name = "llama-server"
+            self.command = [*_llama.command(given), "--slot-save-path", slots]
             self.gateway_flags += [f"--slot-dir={slots}", *kind]
         else:
             _serve.check_vllm(flags, given.arguments)
             if _serve.names_kvkeep(given.arguments):
                 raise ServeError("with --conversations, configure KVKeep by --endpoint and --option instead of JSON")
             own = [*kind, *(f"--option={option}" for option in flags.option)]
-            self.name, self.command = "vLLM", [sys.executable, "-P", "-m", "kvkeep", "serve", *given.arguments, *own]
+            self.name = "vLLM"
+            self.command = [sys.executable, "-P", "-m", "kvkeep", "serve", *given.arguments, *own]
         self.command += ["--host", _LOOPBACK, "--port", str(self._port)]
         self.variables = {"LLAMA_API_KEY" if is_llama else "VLLM_API_KEY": self.key}
 
@@ -177,12 +180,14 @@ def _place_of_messages(database: str, flags: Sequence[str]) -> str:
 def serve(flags: argparse.Namespace, for_engine: Sequence[str]) -> None:
     """Returns after a signal. Raises ServeError."""
     for_llama = _llama.arguments_for(for_engine)
-    given, children = Command(for_llama or list(for_engine), dict(os.environ)), Children()
+    given = Command(for_llama or list(for_engine), dict(os.environ))
+    children = Children()
     # For llama-server, the gateway is also the connector.
     front = Front.take_from(given, flags.gateway + (flags.option if for_llama else []))
     database = "".join(given.take("KVKEEP_DATABASE"))
     with contextlib.suppress(KeyboardInterrupt), contextlib.ExitStack() as cleanup:
-        engine, server = _Engine(flags, given, bool(for_llama), cleanup), _Server(flags)
+        engine = _Engine(flags, given, bool(for_llama), cleanup)
+        server = _Server(flags)
         cleanup.callback(server.leave, children)
         cleanup.enter_context(children)
         children.meanwhile = server.tend

@@ -43,7 +43,8 @@ def become(arguments: Sequence[str], environment: Mapping[str, str], second: Sec
 def _main() -> None:
     second = json.loads(os.environ.pop(_VARIABLE, "null"))
     # vLLM changes its own environment.
-    environment, sys.argv[0] = dict(os.environ), "vllm"
+    environment = dict(os.environ)
+    sys.argv[0] = "vllm"
     usual = importlib.metadata.EntryPoint("vllm", "vllm.entrypoints.cli.main:main", "console_scripts")
     script = next(iter(importlib.metadata.entry_points(group=usual.group, name=usual.name)), usual)
     if signal.getsignal(signal.SIGINT) is signal.default_int_handler:

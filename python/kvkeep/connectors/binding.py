@@ -1,5 +1,8 @@
-"""Connects a process of an engine to the namespace of its identity, in the background. The engine does not wait:
-until the weights are identified and the server has answered, there is no namespace, and everything is a miss."""
+"""Connects a process of an engine to the namespace that holds the KV cache of its model and settings.
+
+Identifying the weights and reaching the server can be slow, so both happen in the background. The engine does not
+wait: until they are done, there is no namespace, and everything is a miss.
+"""
 
 from __future__ import annotations
 
@@ -66,13 +69,19 @@ class Binding:
         """`former_id`, `is_named`: see `Claim` in the Rust SDK. `regions`: registered before the namespace is used.
         `speaks`: this is the one process of the engine that writes the log. `queues`, `max_in_flight`: see
         `Client.namespace`."""
-        self.name, self.layout = name, layout
+        self.name = name
         """The plain name. That of the namespace can have a suffix."""
-        self.client, self._identity, self._regions = client, identity, list(regions)
-        self._former_id, self._is_named, self._update_weights = functools.cache(former_id), is_named, update_weights
+        self.layout = layout
+        self.client = client
+        self._identity = identity
+        self._regions = list(regions)
+        self._former_id = functools.cache(former_id)
+        self._is_named = is_named
+        self._update_weights = update_weights
         self._owner = ""
         self._open = functools.partial(client.namespace, queues=queues, max_in_flight=max_in_flight)
-        self._log, self._speaks = log, speaks
+        self._log = log
+        self._speaks = speaks
         self._namespace: kvkeep.Namespace | None = None
         self.is_inherited = False
         """The namespace can contain blocks with the keys of KVKeep 0.2."""
@@ -82,7 +91,9 @@ class Binding:
         """The server has the namespace and the regions, as far as is known."""
         self.problem: str | None = None
         """Why it is not ready."""
-        self._is_stopped, self._is_refused, self._warned_at = False, False, 0.0
+        self._is_stopped = False
+        self._is_refused = False
+        self._warned_at = 0.0
         self._start()
 
     @property
@@ -167,7 +178,8 @@ class Binding:
             if namespace is None:
                 choice = self._choose(weights)
                 namespace = self._open(choice.name, self.layout, choice.weights_id)
-                self.is_inherited, self._owner = choice.is_inherited, choice.owner
+                self.is_inherited = choice.is_inherited
+                self._owner = choice.owner
                 self._log_choice(choice)
             if not namespace.ready(_WAIT):
                 return self._lost(namespace.describe()["why"] or "no answer")

@@ -78,7 +78,8 @@ class Checkpoint:
 
     def digest(self) -> str:
         """Returns a digest of the names and all bytes of the files. Raises Unknown if one has changed since `find`."""
-        waiting, digests = list(self.files), {}
+        waiting = list(self.files)
+        digests = {}
         errors: list[Exception] = []
 
         def work() -> None:

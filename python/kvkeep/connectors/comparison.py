@@ -1,5 +1,8 @@
-"""The second line of defence: compares a KV cache that the engine has computed with one that is stored under the same
-identity. They differ if something has changed that the identity does not cover (docs/concepts/identity.md).
+"""Detects stored KV cache that differs from what this engine would compute.
+
+Engines share blocks if they have the same identity: weights and settings (docs/concepts/identity.md). Because
+something that the identity does not cover can still change the values, a sample that the engine has computed is
+compared with a stored one.
 
 Late positions are sampled without computing the tokens before them, and engines with different contexts compare the
 lengths that they have in common: powers of two from 1,024 and about the context, or with transformers only the
@@ -79,7 +82,8 @@ class Comparison:
     def __init__(self, tolerance: float, log: logging.Logger):
         if isinstance(tolerance, bool) or not isinstance(tolerance, int | float) or not tolerance > 0:
             raise ValueError(f'the option "tolerance" must be a number above 0, such as 0.1, and is {tolerance!r}')
-        self._tolerance, self._log = tolerance, log
+        self._tolerance = tolerance
+        self._log = log
         self.mismatches = 0
 
     def with_probe(

@@ -89,8 +89,11 @@ class Conversations:
     ):
         """`namespace` returns None while the engine has none. `count` increments a counter. `max_save_seconds`: the
         blocks of a request can arrive at the server until this long after its end."""
-        self._namespace, self._count, self._log = namespace, count, log
-        self._durability, self._block_seconds = durability, max_save_seconds
+        self._namespace = namespace
+        self._count = count
+        self._log = log
+        self._durability = durability
+        self._block_seconds = max_save_seconds
         self._changed = threading.Condition()
         self._waiting: dict[str, deque[_Turn]] = {}
         self._running: set[str] = set()
@@ -133,7 +136,8 @@ class Conversations:
     def close(self) -> None:
         """Waits until all requests are saved, for at most `CLOSE_SECONDS`."""
         with self._changed:
-            self._is_closed, self._block_seconds = True, min(self._block_seconds, _CLOSING_BLOCK_SECONDS)
+            self._is_closed = True
+            self._block_seconds = min(self._block_seconds, _CLOSING_BLOCK_SECONDS)
             for turn in self._watched.values():
                 self._log.info(
                     "kvkeep: the engine stops, and has yet to save a request of session %r", turn.hints.session
@@ -198,7 +202,8 @@ class Conversations:
                     self._bytes -= turns.popleft().size
                     self._report(turn, turn.problem)
                 else:
-                    turn.due, turn.pause = time.monotonic() + turn.pause, min(2 * turn.pause, _MAX_PAUSE)
+                    turn.due = time.monotonic() + turn.pause
+                    turn.pause = min(2 * turn.pause, _MAX_PAUSE)
                 if turns:
                     self._waiting[session] = turns
 
@@ -206,7 +211,8 @@ class Conversations:
         """Waits for the first request of a session to be due. None: the queue is closed and empty."""
         with self._changed:
             while self._waiting or not self._is_closed:
-                now, pause = time.monotonic(), None
+                now = time.monotonic()
+                pause = None
                 for session, turns in self._waiting.items():
                     if session in self._running:
                         continue
@@ -240,10 +246,12 @@ class Conversations:
         return False
 
     def _save(self, sessions: kvkeep.Sessions, turn: _Turn) -> bool:
-        session, call = turn.hints.session, kvkeep.Call(deadline=_CALL_SECONDS)
+        session = turn.hints.session
+        call = kvkeep.Call(deadline=_CALL_SECONDS)
         if turn.saved is not None:
             # Late blocks must not undo a deletion, or the request of another engine.
-            before, now = turn.saved.session, sessions.get(session, call=call)
+            before = turn.saved.session
+            now = sessions.get(session, call=call)
             if (before.uid, before.appends) != (now.uid, now.appends):
                 turn.problem = "another client has changed the session"
                 return True

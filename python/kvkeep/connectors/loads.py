@@ -74,15 +74,20 @@ class Loads:
 
     def __init__(self, tokens_per_block: int, compute_seconds: Callable[[int, int], float | None], may_split: bool):
         """`compute_seconds`: for the tokens between two positions. `may_split`: every beginning of a prefix is usable."""
-        self._block, self._compute_seconds, self._may_split = tokens_per_block, compute_seconds, may_split
+        self._block = tokens_per_block
+        self._compute_seconds = compute_seconds
+        self._may_split = may_split
         self._speeds = [_TierSpeed() for _ in _TIERS]
         self._running: dict[str, _Running] = {}
-        self._step, self._step_began, self._progress = _IDLE_STEP, math.inf, 0.0
+        self._step = _IDLE_STEP
+        self._step_began = math.inf
+        self._progress = 0.0
         self._requests = 0
 
     def choose(self, first: int, tiers: bytes, now: float) -> int:
         """Returns how many of the stored blocks from `first` on to load. `tiers` has the tier of each."""
-        count, fastest = len(tiers), self._computing(first, first + len(tiers))
+        count = len(tiers)
+        fastest = self._computing(first, first + len(tiers))
         if fastest is None or not self._loading(tiers):
             return count
         ahead = dropwhile(lambda load: len(load.tiers) > _OVERTAKEN * count, reversed(self._running.values()))
@@ -121,7 +126,8 @@ class Loads:
     def after_step(self, requests: int, now: float) -> list[str]:
         """`requests`: those in the step. Returns the loads that should end here, because computing is far faster."""
         self._step = max(_IDLE_STEP, now - self._step_began) if requests else _IDLE_STEP
-        self._requests, self._step_began = requests, now if requests else math.inf
+        self._requests = requests
+        self._step_began = now if requests else math.inf
         late = {name: load for name, load in self._running.items() if now > load.cut_at and not load.is_cut}
         for load in late.values():
             load.is_cut = True
@@ -136,7 +142,8 @@ class Loads:
         """`valid`: the blocks that the request has. Returns whether a load of this connector has fallen short."""
         if (load := self._running.pop(request_id, None)) is None:
             return False
-        self._progress, arrived = now, load.tiers[: max(0, valid - load.first)]
+        self._progress = now
+        arrived = load.tiers[: max(0, valid - load.first)]
         is_short = len(arrived) < len(load.tiers)
         if (tiers := arrived or load.tiers) and (not is_short or (load.is_cut and load.seconds)):
             slowest = next((tier for tier in reversed(_TIERS) if tier in tiers), 0)

@@ -60,4 +60,5 @@ class Speed:
             self._by_position[position.bit_length()] = _KEPT * before + (1 - _KEPT) * seconds / tokens
         self._seconds = _KEPT * self._seconds + seconds
         self._tokens = _KEPT * self._tokens + tokens
-        self._last_end, self.us_per_token = now, self._seconds * 1e6 / self._tokens
+        self._last_end = now
+        self.us_per_token = self._seconds * 1e6 / self._tokens

@@ -1,5 +1,8 @@
-"""The second line of defence where no probe can run: when an engine saves blocks that are stored already, the stored
-ones are fetched and compared with them (docs/concepts/identity.md). This notices a fault only after the fact."""
+"""Detects mismatched KV cache in engines that cannot compute a test prompt (the probe) before they share blocks.
+
+When such an engine saves blocks that are stored already, the stored ones are fetched and compared with them
+(docs/concepts/identity.md). This notices a fault only after the fact.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +53,8 @@ class SpotChecks:
     """The comparisons of one engine with one namespace. Thread safe."""
 
     def __init__(self, values: Values, log: logging.Logger):
-        self._values, self._comparison = values, Comparison(values.tolerance, log)
+        self._values = values
+        self._comparison = Comparison(values.tolerance, log)
         self._busy = threading.Lock()
         self._next = 0.0
         self.blocks_needed = -(-PROBE_TOKENS // values.tokens)
@@ -73,7 +77,8 @@ class SpotChecks:
             self._next = max(self._next, now - (_BURST - 1) * _EVERY) + _EVERY
             # The server cannot reach this memory, so a load that fails never writes to it later.
             buffers = [bytearray(size) for size in sizes]
-            keys, parts = [block.key for block in blocks], [[(0, block.rank)] for block in blocks]
+            keys = [block.key for block in blocks]
+            parts = [[(0, block.rank)] for block in blocks]
             got = namespace.get_into(keys, buffers, parts=parts, call=call.uncounted())
             if any(status != kvkeep.HIT for status in got.statuses) or list(got.lengths) != sizes:
                 return

@@ -66,7 +66,8 @@ def _connector(metadata: Any) -> type:
 
 def vllm_tier() -> type:
     module = "vllm.v1.kv_offload.tiering.base"
-    base, result = _find(module, "SecondaryTierManager"), _find(module, "JobResult")
+    base = _find(module, "SecondaryTierManager")
+    result = _find(module, "JobResult")
     context = _find(module, "SecondaryTierRequestContext", "RequestOffloadingContext")
 
     def initialize(self: Any, *args: Any, **kwargs: Any) -> None:
@@ -145,7 +146,9 @@ def lmcache_adapter() -> type:
 
     def initialize(self: Any, *_: Any, **__: Any) -> None:
         base.__init__(self)
-        self.stores, self.lookups, self.loads = _EndedTasks(), _EndedTasks(), _EndedTasks()
+        self.stores = _EndedTasks()
+        self.lookups = _EndedTasks()
+        self.loads = _EndedTasks()
 
     def close(self: Any, *_: Any, **__: Any) -> None:
         for tasks in (self.stores, self.lookups, self.loads):

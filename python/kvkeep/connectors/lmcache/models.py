@@ -32,7 +32,9 @@ class Models:
     """Thread safe. It has an entry for each model for which the adapter has opened a namespace."""
 
     def __init__(self, named: Mapping[str, str], weights_id: str | None, model_path: str | None):
-        self._named, self._weights_id, self._model_path = named, weights_id, model_path
+        self._named = named
+        self._weights_id = weights_id
+        self._model_path = model_path
         self._lock = threading.Lock()
         self._models: dict[str, _Model] = {}
 

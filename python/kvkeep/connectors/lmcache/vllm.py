@@ -111,16 +111,21 @@ class _Probe:
 
     def __init__(self, engine: Engine | None, weights: _Weights, chunk_tokens: int):
         """`engine`: None if there is to be no probe."""
-        self._engine, self._weights, self.block_tokens = engine, weights, chunk_tokens
-        self._request_id, self._is_due = f"kvkeep-probe-{uuid.uuid4().hex}", True
-        self._until, self.is_cancelled = 0.0, False
+        self._engine = engine
+        self._weights = weights
+        self.block_tokens = chunk_tokens
+        self._request_id = f"kvkeep-probe-{uuid.uuid4().hex}"
+        self._is_due = True
+        self._until = 0.0
+        self.is_cancelled = False
 
     def is_request(self, request_id: str) -> bool:
         return request_id == self._request_id
 
     def start(self) -> None:
         if self._is_due and self._engine is not None and self._weights.wait() is not None:
-            self._is_due, self._until = False, time.monotonic() + _MAX_PROBE_WAIT
+            self._is_due = False
+            self._until = time.monotonic() + _MAX_PROBE_WAIT
             vocabulary = self._engine.config.model_config.get_vocab_size()
             self._engine.compute(self._request_id, probe_ids(self.block_tokens + _EXTRA_TOKENS, vocabulary))
 
@@ -129,15 +134,18 @@ class _Probe:
         return time.monotonic() < self._until and bool(self._engine and self._engine.request(self._request_id))
 
     def cancel(self) -> None:
-        """Its chunk could come from other weights than the identity's."""
-        self._is_due, self._until, self.is_cancelled = False, 0.0, True
+        """Abandons the probe, because its chunk could come from other weights than the identity's."""
+        self._is_due = False
+        self._until = 0.0
+        self.is_cancelled = True
 
 
 class _NodeClient:
     """The scheduler's client of one of several servers. It names the model as the workers of that node do."""
 
     def __init__(self, client: Any, model_name: str):
-        self._client, self._model_name = client, model_name
+        self._client = client
+        self._model_name = model_name
 
     def __getattr__(self, name: str) -> Any:
         found = getattr(self._client, name)
@@ -179,7 +187,8 @@ class KVKeepLMCacheConnector(LMCacheMPConnector, metaclass=guard.Guarded):
             node = strategy.vllm_worker_id * strategy.n_servers // strategy.vllm_world_size
             adapter.model_name = str(_at_node(tag, node, strategy))
             return
-        engine, adapter = Engine.find(), self.scheduler_adapter
+        engine = Engine.find()
+        adapter = self.scheduler_adapter
         if engine is None:
             raise RuntimeError("KVKeepLMCacheConnector did not find vLLM's engine: use LMCacheMPConnector instead")
         tag = ModelTag(adapter.model_name, engine.identity(_ANY_WEIGHTS).configuration, contents)
@@ -188,12 +197,14 @@ class KVKeepLMCacheConnector(LMCacheMPConnector, metaclass=guard.Guarded):
             for node, (url, client) in enumerate(list(adapter.req_clients.items())):
                 adapter.req_clients[url] = _NodeClient(client, str(_at_node(tag, node, adapter.parallel_strategy)))
         self._chunk_tokens: int = adapter.lmcache_tokens_per_chunk
-        self._weights, self._private = _Weights(lambda: engine.identity(options.weights_id)), os.urandom(8)
+        self._weights = _Weights(lambda: engine.identity(options.weights_id))
+        self._private = os.urandom(8)
         model = vllm_config.model_config
         can_probe = contents is not Contents.OPAQUE and self._can_store and not self.lazy_offload
         can_probe &= model.runner_type == "generate" and model.max_model_len > self._chunk_tokens + _EXTRA_TOKENS
         self._probe = _Probe(engine if can_probe else None, self._weights, self._chunk_tokens)
-        named, option = options.adapter_weights_ids, "adapter_weights_ids"
+        named = options.adapter_weights_ids
+        option = "adapter_weights_ids"
         adapters = Adapters(None, adapter_settings_of(vllm_config), named, option, lambda *_: None)
         self._sharing = Sharing(adapters, cast(Any, self._probe), _MAX_WAIT, lambda _: None, self._stop_stores)
         self._requests: dict[str, _Request] = {}
@@ -226,7 +237,8 @@ class KVKeepLMCacheConnector(LMCacheMPConnector, metaclass=guard.Guarded):
 
     def build_connector_meta(self, scheduler_output: Any) -> Any:
         for request_id in scheduler_output.num_scheduled_tokens:
-            state, tracker = self._requests[request_id], self.request_trackers[request_id]
+            state = self._requests[request_id]
+            tracker = self.request_trackers[request_id]
             if (state.share.adapter is not None or state.share.media.items) and tracker.max_offload_tokens != 0:
                 stores_answer = getattr(self, "_save_decode_cache", True)
                 end = len(tracker.all_token_ids) if stores_answer else state.prompt_tokens
@@ -297,7 +309,8 @@ def _configuration_of_workers(vllm_config: Any) -> str:
 
 
 def _contents_of(vllm_config: Any, kv_cache_config: Any) -> Contents:
-    model, groups = vllm_config.model_config, kv_cache_config.kv_cache_groups
+    model = vllm_config.model_config
+    groups = kv_cache_config.kv_cache_groups
     is_plain = len(groups) == 1 and isinstance(groups[0].kv_cache_spec, FullAttentionSpec)
     if not is_plain or model.is_hybrid or vllm_config.cache_config.cache_dtype not in ("auto", "float16", "bfloat16"):
         return Contents.OPAQUE

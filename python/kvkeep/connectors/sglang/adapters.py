@@ -38,10 +38,12 @@ class Adapters:
         """`named`: the user's weights ids by name. `secret`: a text that only the ranks of this engine know."""
         self.binding: Binding | None = None
         """That of the model's pages. If it has inherited its namespace, adapters continue with their former keys."""
-        self._private, self._settings = f"|kvkeep-{secret}", values_of(settings.OF_ADAPTERS)
+        self._private = f"|kvkeep-{secret}"
+        self._settings = values_of(settings.OF_ADAPTERS)
         self._weights: dict[str, tuple[str, Weights]] = {}
         self._suffixes: dict[str, str] = {}
-        self._has_waited, self._reloads = False, itertools.count()
+        self._has_waited = False
+        self._reloads = itertools.count()
         for adapter in resolved("lora_paths") or ():
             name = adapter.lora_name
             try:

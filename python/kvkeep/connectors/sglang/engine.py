@@ -1,4 +1,4 @@
-"""The engine around the backend.
+"""Watches SGLang for changes of weights and adapters, after which stored pages no longer fit.
 
 SGLang tells a backend nothing about new weights or adapters. Each rank's `Scheduler` creates its backend, which
 therefore finds it on the stack. This module is the only one that touches it.
@@ -58,9 +58,12 @@ class Engine:
 
     def __init__(self, scheduler: Any, adapter_ids: Mapping[str, str], dp_rank: int):
         """All tensor-parallel ranks must call this together."""
-        self._scheduler, self._sample, self.started_ns = scheduler, b"", _start_of_process()
+        self._scheduler = scheduler
+        self._sample = b""
+        self.started_ns = _start_of_process()
         secret = digest_of([_agree_on_secret(scheduler.tp_cpu_group), dp_rank])
-        self.sharing, self.adapters = Sharing(secret), Adapters(adapter_ids, self.started_ns, secret)
+        self.sharing = Sharing(secret)
+        self.adapters = Adapters(adapter_ids, self.started_ns, secret)
         _wrap(scheduler, "_maybe_namespace_elastic_radix_cache", self._name_adapter)
         self.speed = Speed()
         _wrap(scheduler, "run_batch", self._begin_step)

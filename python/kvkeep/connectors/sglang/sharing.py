@@ -15,7 +15,8 @@ class Sharing:
 
     def __init__(self, secret: str):
         """`secret`: a text that only the ranks of this engine know. They see the same events, so their salts are equal."""
-        self._secret, self._process = secret, os.getpid()
+        self._secret = secret
+        self._process = os.getpid()
         self._has_stale_cache = False
         """SGLang's own cache and its queue of backups can still contain pages from before the last reset."""
         self.resets = 0
@@ -51,6 +52,7 @@ class Sharing:
     def _renew(self) -> None:
         if self._process != os.getpid():
             # Parent and child would arrive at the same salt for different weights.
-            self._secret, self._process = os.urandom(16).hex(), os.getpid()
+            self._secret = os.urandom(16).hex()
+            self._process = os.getpid()
         self._secret = digest_of(self._secret)
         self.salt = bytes.fromhex(self._secret[:16])

@@ -38,7 +38,8 @@ class Contents:
     """A view of a restored cache and of the notes on it."""
 
     def __init__(self, cache: DynamicCache):
-        self.cache, self._notes = cache, getattr(cache, _ATTRIBUTE)
+        self.cache = cache
+        self._notes = getattr(cache, _ATTRIBUTE)
         self.ids: list[int] = self._notes["ids"]
         """Noted before each pass. The cache has fewer after a crop or an exception, and more after an unseen pass."""
 
@@ -74,7 +75,8 @@ class Contents:
 
     def name(self, ids: list[int]) -> int:
         """As `matching`, but takes the caller's word for the tokens of passes in compiled functions."""
-        matching, length = self.matching(ids), self.length
+        matching = self.matching(ids)
+        length = self.length
         if not (matching == len(self.ids) < min(length, len(ids)) and self._rows == 1):
             return matching
         if length <= len(ids):
@@ -90,7 +92,8 @@ class Contents:
 
     def rewind(self, tokens: int, prompt: list[int], inputs: Mapping[str, Any], model: Inputs) -> int:
         """Keeps at most `tokens` tokens, from which the model can continue the prompt, and returns their number."""
-        places, held = model.places(prompt), model.places(self.ids[: self.length])
+        places = model.places(prompt)
+        held = model.places(self.ids[: self.length])
         dropped = range(tokens, self.length)
         if places and has_media(inputs):
             # Media belong to the placeholders that the model computes, unless they are those of a later turn.
@@ -132,7 +135,8 @@ class Contents:
             if skipped < max(1, matching):
                 warn_once("a forward pass begins before the end of its cache, so cached tokens are computed again")
             inputs = sliced(inputs, slice(skipped, None))
-            start, fed = start + skipped, fed[skipped:]
+            start = start + skipped
+            fed = fed[skipped:]
         self.spread(rows)
         if start <= len(self.ids):
             self.ids[start:] = model.computed_ids(inputs, start)
@@ -152,7 +156,8 @@ class Contents:
     def _start_of(self, fed: list[int], inputs: Mapping[str, Any], config: Any) -> int:
         """Returns the place of the first fed token in the sequence."""
         end: int = self.cache.get_seq_length()
-        mask, positions = inputs.get("attention_mask"), inputs.get("position_ids")
+        mask = inputs.get("attention_mask")
+        positions = inputs.get("position_ids")
         if mask is not None:
             if not isinstance(mask, torch.Tensor) or mask.dim() != 2 or not 0 <= mask.shape[1] - len(fed) < end:
                 return end

@@ -23,7 +23,8 @@ _INPUTS: weakref.WeakKeyDictionary[PreTrainedModel, Inputs] = weakref.WeakKeyDic
 @functools.cache
 def wrap_calls() -> None:
     """Calls without a cache from `restore` pass through unchanged."""
-    original, fit = vars(PreTrainedModel).get("__call__"), torch.compiler.disable(_fit)
+    original = vars(PreTrainedModel).get("__call__")
+    fit = torch.compiler.disable(_fit)
 
     def __call__(self: Any, /, *args: Any, **kwargs: Any) -> Any:
         # Within a compiled function, reading the token ids would break the graph.

@@ -50,7 +50,9 @@ class _Generation:
     """One call of `generate` with a restored cache."""
 
     def __init__(self, model: Any, contents: Contents, arguments: dict[str, Any]):
-        self._model, self._contents, self._rules = model, contents, inputs_of(model)
+        self._model = model
+        self._contents = contents
+        self._rules = inputs_of(model)
         # For None, transformers would also repeat a slow check of the model's configuration.
         given = arguments.pop("generation_config", None) or GenerationConfig()
         self._options = model._prepare_generation_config(given)[0]
@@ -65,14 +67,17 @@ class _Generation:
         self._inputs = {name: value for name, value in others.items() if name in names and value is not None}
         if others.get("inputs") is not None:
             self._inputs["input_ids"] = others["inputs"]
-        pad, eos = self._options.pad_token_id, self._options.eos_token_id
+        pad = self._options.pad_token_id
+        eos = self._options.eos_token_id
         if "input_ids" in self._inputs and pad is not None and (eos is None or pad not in torch.as_tensor(eos)):
             self._inputs.setdefault("attention_mask", self._inputs["input_ids"] != pad)
 
     @torch.no_grad()
     def prepare(self) -> dict[str, Any]:
         """Returns the options that must change. Raises Unsupported."""
-        contents, inputs, options = self._contents, self._inputs, self._options
+        contents = self._contents
+        inputs = self._inputs
+        options = self._options
         # Without `use_cache`, every step would append the whole sequence to the cache.
         changes: dict[str, Any] = {} if options.use_cache else {"use_cache": True}
         given = inputs.get("inputs_embeds", inputs.get("input_ids"))
@@ -92,7 +97,8 @@ class _Generation:
         if not options.use_cache and "inputs_embeds" not in inputs and (irregularity or options.guidance_scale):
             # Here the option can change the result: gaps in the positions separate packed sequences, for example.
             warn_once("with use_cache=False, generate ignores its cache for guidance, padding or custom positions")
-            tokens, changes = 0, {self._cache_name: _OMITTED}
+            tokens = 0
+            changes = {self._cache_name: _OMITTED}
         elif tokens and may_feed_again and ("inputs_embeds" in inputs or not contents.is_for(self._model)):
             warn_once("generate computes restored tokens again, because it is unknown whether it skips them")
             tokens = 0
@@ -102,7 +108,9 @@ class _Generation:
         has_draft = self._is_assisted and (options.assistant_early_exit or not options.prompt_lookup_num_tokens)
         if len(given) == 1 and not has_media(inputs) and (has_draft or self._rules.places(prompt[tokens:])):
             media = contents.media_for(prompt)
-            inputs, changes, is_plain = inputs | media, changes | media, is_plain and not media
+            inputs = inputs | media
+            changes = changes | media
+            is_plain = is_plain and not media
         tokens = contents.rewind(tokens, prompt, inputs, self._rules)
         if not self._rules.places(prompt[:tokens]):
             self._rules.forget_positions()

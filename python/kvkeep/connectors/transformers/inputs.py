@@ -65,7 +65,8 @@ class Inputs:
                 or getattr(each, "use_bidirectional_attention", None) in (True, "all")
             ):
                 raise Unsupported(f"in {config.model_type}, the keys of a token depend on the tokens after it")
-        self.config, settings = config, list(_settings(config))
+        self.config = config
+        settings = list(_settings(config))
         self._placeholders = frozenset(v for name, v in settings if _PLACEHOLDER.fullmatch(name) and type(v) is int)
         self._has_encoder = any(_ENCODER.fullmatch(name) and value for name, value in settings)
         modules = model.modules() if model is not None else ()
@@ -99,7 +100,8 @@ class Inputs:
         shared = next((n for n in places if n >= described), len(ids))
         why = "nothing from a placeholder token on that `inputs` does not describe is shared"
         if described < shared and self.misplaces_answer(ids[:described]):
-            shared, why = described, "with M-RoPE, the answer to a prompt that ends with media is not shared"
+            shared = described
+            why = "with M-RoPE, the answer to a prompt that ends with media is not shared"
         return Prompt(shared, why if shared < len(ids) else "", media, bytes.fromhex(digest_of(further)))
 
     def places(self, ids: list[int]) -> list[int]:
@@ -115,11 +117,13 @@ class Inputs:
         `check_positions`: also those of M-RoPE, which have three dimensions, and which media shift."""
         if (ids := inputs.get("input_ids")) is None:
             return [UNKNOWN] * int(inputs["inputs_embeds"].shape[1])
-        count, mask = ids.shape[1], inputs.get("attention_mask")
+        count = ids.shape[1]
+        mask = inputs.get("attention_mask")
         if len(ids) > 1:
             count = _leading(ids == ids[0])
         if isinstance(mask, torch.Tensor) and mask.dim() == 2:
-            count, mask = min(count, max(0, _leading(mask != 0) - past)), None
+            count = min(count, max(0, _leading(mask != 0) - past))
+            mask = None
         first: dict[str, Any] = sliced(inputs, slice(count)) | {"attention_mask": mask}
         is_shifted = not check_positions and first.get("position_ids") is not None and first["position_ids"].dim() > 2
         if self.irregularity(first, past, check_positions=not is_shifted):

@@ -56,7 +56,8 @@ def compute(model: Any) -> tuple[Sketch, dict[int, Sketch]]:
     the random generator as they were."""
 
     def work(model: Any) -> tuple[Sketch, dict[int, Sketch]]:
-        embeddings, config = model.get_input_embeddings().weight, model.config.get_text_config(decoder=True)
+        embeddings = model.get_input_embeddings().weight
+        config = model.config.get_text_config(decoder=True)
         ids = probe_ids(PROBE_TOKENS, config.vocab_size)
         cache = SkippingCache(config=model.config)
         more = {"logits_to_keep": 1} if "logits_to_keep" in inspect.signature(model.forward).parameters else {}
@@ -94,7 +95,8 @@ class Probe:
     """The comparisons of one store. Its lock protects them."""
 
     def __init__(self, tolerance: float, deadline: float):
-        self.comparison, self._deadline = Comparison(tolerance, log), deadline
+        self.comparison = Comparison(tolerance, log)
+        self._deadline = deadline
         self.hooks: tuple[int, ...] | None = None
         """The hooks with which the probe ran. None: it has not run."""
         self._sketches: tuple[Sketch, dict[int, Sketch]] | None = None
@@ -113,7 +115,9 @@ class Probe:
                 sketches = compute(model)
             except Exception as e:  # noqa: BLE001  (the code of any model runs here)
                 log.warning("kvkeep: the probe failed, so blocks are compared instead: %r", e)
-        self._sketches, self._has_passed, self.hooks = sketches, False, hooks
+        self._sketches = sketches
+        self._has_passed = False
+        self.hooks = hooks
 
     def allows(self, namespace: kvkeep.Namespace) -> bool:
         """Returns whether blocks may be loaded and saved. Compares the probe if that is due."""
@@ -121,7 +125,8 @@ class Probe:
             try:
                 # A frozen server would keep the call for its whole deadline.
                 if namespace.describe()["state"] == "ready":
-                    (early, late), call = self._sketches, kvkeep.Call(deadline=self._deadline)
+                    early, late = self._sketches
+                    call = kvkeep.Call(deadline=self._deadline)
                     self._has_passed = self.comparison.with_probe(namespace, early, call, late)
                     self._sketches = None
             except kvkeep.Error as e:

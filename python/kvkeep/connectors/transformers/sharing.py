@@ -1,4 +1,8 @@
-"""Decides with whom a `PrefixStore` shares blocks: the namespace of its first identity, and keys for later ones."""
+"""Decides under which namespace and keys a `PrefixStore` shares blocks.
+
+A script can change its model at any time, and must not get the former model's blocks afterwards. The model's first
+identity selects the namespace, and each later one gets keys of its own within it.
+"""
 
 from __future__ import annotations
 
@@ -72,7 +76,8 @@ class _Digests:
     def of(self, values: dict[str, object], state: State) -> dict[str, str]:
         """Returns the digests by name, and reads only new and changed tensors. Raises Unknown."""
         known = {place: entry for place, entry in self._known.items() if place[0] and place[0]() is not None}
-        places, unread = {}, {}
+        places = {}
+        unread = {}
         for name, value in values.items():
             place: tuple[Any, ...] = (None, name)
             proof = None
@@ -93,9 +98,13 @@ class Sharing:
     """The store's lock protects it. Each step leaves it usable, because a fork can come at any moment."""
 
     def __init__(self, watcher: Watcher, target: Target, probe: Probe, former_id: Callable[[], str]):
-        self.watcher, self._target, self._probe, self._former_id = watcher, target, probe, former_id
+        self.watcher = watcher
+        self._target = target
+        self._probe = probe
+        self._former_id = former_id
         first = watcher.look()
-        self._first_number, self._first_tensors = first.number, first.tensors
+        self._first_number = first.number
+        self._first_tensors = first.tensors
         self._bound: _Bound | None = None
         self._latest: tuple[object, Identity | None] = (None, None)
         self._digests = _Digests()
@@ -120,7 +129,8 @@ class Sharing:
         if why := state.obstacle():
             self.say_once(f"nothing is loaded or saved, because {why}")
             return None
-        identity, bound = self._identify(state), self._bound
+        identity = self._identify(state)
+        bound = self._bound
         if identity is None or bound is None:
             return None
         if state.hooks != (bound.hooks if self._probe.hooks is None else self._probe.hooks):
@@ -239,7 +249,8 @@ class Pending:
 
     def __init__(self, bound: _Bound | None, target: Target):
         """`bound` None: the weights are unknown, so it never becomes ready."""
-        self.bound, self._target = bound, target
+        self.bound = bound
+        self._target = target
         weights_id = (bound.former_id if bound is not None else None) or "unknown"
         # It does not connect before its first call, and lets calls fail or miss as those of any namespace do.
         self._plain = target.client.namespace(target.name, target.layout, weights_id)

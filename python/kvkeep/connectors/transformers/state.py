@@ -1,4 +1,8 @@
-"""The state of a model of transformers at one moment, and a quick check whether it still holds."""
+"""Takes a snapshot of a model's state, and checks quickly whether it still holds.
+
+A script can change weights, adapters or the configuration between two calls, after which stored blocks no longer
+fit.
+"""
 
 from __future__ import annotations
 
@@ -76,7 +80,8 @@ class State:
     def __init__(
         self, config: PreTrainedConfig, model: torch.nn.Module | None, before: State | None, *, is_in_pass: bool = False
     ):
-        self._config, self._model = config, model
+        self._config = config
+        self._model = model
         modules = list(model.modules()) if model is not None else []
         self._children = [module._modules for module in modules if module._modules or type(module) in _CONTAINERS]
         self._child_list = list(_values(self._children))
@@ -90,7 +95,7 @@ class State:
         self._storages = [stamp.storage for stamp in stamps if stamp.storage is not None]
         self._settings = model_settings(config)
         self._lasting_settings: object = before._lasting_settings if before and is_in_pass else self._settings
-        """Those that were last seen between calls. An early exit changes the configuration for single passes."""
+        """The settings last seen between calls. An early exit changes the configuration for single passes."""
         self._is_temporary = self._settings != self._lasting_settings
         self._adapters = {id(m): (vars(m), len(vars(m)), _attributes(m)) for m in modules if _is_of_peft(m)}
         self._random = [(vars(m), name) for m in modules for name in _random_settings(m)]

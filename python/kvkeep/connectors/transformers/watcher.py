@@ -55,9 +55,13 @@ class Watcher:
     """Follows the state of a model for all its stores. Thread safe without a lock, so also across a fork."""
 
     def __init__(self, config: PreTrainedConfig, model: PreTrainedModel | None):
-        self.config, self.model, self.inputs = config, model, Inputs(config, model)
-        self._id, self._thread = os.urandom(8), threading.local()
-        self._state, self.speed = State(config, model, None), Speed()
+        self.config = config
+        self.model = model
+        self.inputs = Inputs(config, model)
+        self._id = os.urandom(8)
+        self._thread = threading.local()
+        self._state = State(config, model, None)
+        self.speed = Speed()
 
     @classmethod
     def of(cls, given: Any) -> Watcher:

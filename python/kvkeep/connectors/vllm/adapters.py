@@ -57,7 +57,10 @@ class Adapters:
     ):
         """`named`: the user's weights ids by name, which `option` sets. `former_suffix`: returns the suffix that KVKeep
         0.2 used for the adapter with this name and path. It is kept in a namespace that `binding` has inherited."""
-        self._binding, self._settings, self._named, self._option = binding, settings, named, option
+        self._binding = binding
+        self._settings = settings
+        self._named = named
+        self._option = option
         self._former_suffix = former_suffix
         self._loaded: dict[int, Adapter] = {}
         self._first: dict[str, Checkpoint | None] = {}
@@ -70,7 +73,9 @@ class Adapters:
 
     def load(self, request: Any) -> Adapter:
         """Returns the adapter of a `LoRARequest` that the workers load, unless they have its number."""
-        number, name, path = request.lora_int_id, request.lora_name, request.lora_path
+        number = request.lora_int_id
+        name = request.lora_name
+        path = request.lora_path
         adapter = self._loaded.get(number)
         if adapter is not None:
             is_same = (adapter.name, adapter.path) == (name, path)

@@ -61,8 +61,12 @@ class Announcer:
         has_ended: Callable[[], bool],
     ):
         """`stored_group`: the number of the announced group in KVKeep's layout. `has_ended`: the engine shares no more."""
-        self._engine, self._binding, self._spacing, self._group = engine, binding, spacing, stored_group
-        self._residence, self._has_ended = residence, has_ended
+        self._engine = engine
+        self._binding = binding
+        self._spacing = spacing
+        self._group = stored_group
+        self._residence = residence
+        self._has_ended = has_ended
         self._arrived: deque[_Finished] = deque(maxlen=_MAX_REQUESTS)
         self._closed = threading.Event()
         threading.Thread(target=self._run, name="kvkeep-announcer", daemon=True).start()
@@ -95,7 +99,8 @@ class Announcer:
         while (theirs := self._engine.event_publisher()) is None or (namespace := self._binding.namespace) is None:
             if self._closed.wait(_POLL):
                 return
-        publisher, spacing = Publisher(theirs), self._spacing
+        publisher = Publisher(theirs)
+        spacing = self._spacing
         with open_segments(self._binding.client, namespace.name, spacing) as segments:
             feed = _RouterFeed(
                 namespace,
@@ -127,10 +132,12 @@ class Announcer:
             feed.repeat()
 
     def _copy(self, finished: _Finished, feed: _RouterFeed) -> None:
-        spacing, adapter = self._spacing, finished.adapter
+        spacing = self._spacing
+        adapter = finished.adapter
         blocks = min(finished.tokens, len(finished.hashes) * spacing.hash_tokens) // spacing.block_tokens
         if blocks > 0:
-            tokens, every = blocks * spacing.block_tokens, spacing.event_tokens // spacing.hash_tokens
+            tokens = blocks * spacing.block_tokens
+            every = spacing.event_tokens // spacing.hash_tokens
             feed.add(
                 b"".join(finished.hashes[every - 1 : tokens // spacing.hash_tokens : every]),
                 _packed(finished.token_ids, tokens),

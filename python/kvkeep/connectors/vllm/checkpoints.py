@@ -42,7 +42,8 @@ class Checkpoints:
     def of_windows(self, state: RequestState, end: int) -> Iterator[tuple[int, int]]:
         """Yields the first and the last checkpoint of each run whose windows have no gap between them, in order.
         Those whose windows begin after `end` can be missing."""
-        request, prompt = state.request, state.request.num_prompt_tokens
+        request = state.request
+        prompt = state.request.num_prompt_tokens
         runs = [(self.within(prompt - _UNSTABLE_TOKENS), self.within(prompt))]
         branches = (*state.branches, request.shared_prefix_boundary)
         # A preempted request also finds its own answer.

@@ -1,4 +1,4 @@
-"""The engine around a connector or a tier.
+"""Watches vLLM for changes of weights and adapters, after which stored blocks no longer fit.
 
 vLLM's interfaces tell neither of them about new weights or adapters, and give a tier no configuration. Both are created
 by the constructor of vLLM's `EngineCore`, so they find it on the stack. This module is the only one that touches it.
@@ -89,7 +89,9 @@ class Engine:
     """vLLM's `EngineCore`, in the process of the scheduler."""
 
     def __init__(self, core: EngineCore, scheduler: SchedulerInterface):
-        self._core, self._scheduler, self.config = core, scheduler, core.vllm_config
+        self._core = core
+        self._scheduler = scheduler
+        self.config = core.vllm_config
         self._arriving: dict[str, Request] = {}
         """Newer releases show a request to the connector before the scheduler lists it."""
         self._own: list[Request] = []
@@ -190,7 +192,8 @@ class Engine:
             if is_empty := call(*args, **kwargs):
                 if self._has_stale_cache:
                     # Blocks that were saved in the meantime can continue a stale prefix.
-                    self._has_stale_cache, self._sample = False, self._sample_weights()
+                    self._sample = self._sample_weights()
+                    self._has_stale_cache = False
                     listener.on_new_weights()
                 listener.on_empty_cache()
             return is_empty
@@ -321,7 +324,8 @@ def _identity_of_worker(worker: Any, weights_id: str | None) -> Identity | Unkno
 
 
 def _value_types_of_worker(worker: Any) -> set[torch.dtype | None]:
-    config, types = get_kv_transfer_group()._kv_cache_config, value_types_of(worker.vllm_config)
+    config = get_kv_transfer_group()._kv_cache_config
+    types = value_types_of(worker.vllm_config)
     groups = (config.kv_cache_groups[number] for number in config.prefix_cacheable_group_ids)
     return {types.get(layer) for group in groups for layer in group.layer_names}
 

@@ -1,5 +1,8 @@
-"""Prefill and decode on different engines. The prefill engine answers before its blocks are saved, and promises them in
-the `kv_transfer_params` of the answer. The proxy passes these to the decode engine, which waits for the blocks.
+"""Hands the KV cache of a prompt from a prefill engine to a decode engine.
+
+The prefill engine answers before its blocks are saved, so an immediate lookup would miss them. It therefore
+describes them in the `kv_transfer_params` of the answer. The proxy passes these to the decode engine, which waits
+for the blocks.
 
 The prefill engine protects the saved blocks from eviction for `handover_seconds`, and the decode engine for as long
 as the request is queued. It does not wait while the server is unreachable.
@@ -31,11 +34,11 @@ _WARN_EVERY = 60.0
 
 
 @dataclass(slots=True)
-class Promise:
+class Handover:
     """The blocks for which a request of the decode engine waits."""
 
     name: bytes
-    """That of its lease."""
+    """The request id under which the blocks are leased."""
     tokens: int
     blocks: Callable[[int], tuple[bytes, int, int] | None]
     """Returns the keys within so many tokens, their length, and their tokens. None: they are not known yet."""
@@ -54,14 +57,19 @@ class Handovers:
     def __init__(self, binding: Binding, seconds: float, lease_seconds: float, count: Callable[[str], None]):
         """`seconds`: how long a decode engine waits, and how long a prefill engine protects the blocks. The decode
         engine then protects them with leases of `lease_seconds`, however long the request is queued."""
-        self._binding, self._seconds, self._lease_seconds, self._count = binding, seconds, lease_seconds, count
-        self._expected: dict[str, Promise] = {}
-        self._protected: dict[str, Promise] = {}
-        """Their blocks have arrived, and the SDK renews their leases."""
-        self._asked: dict[int, Promise | None] = {}
-        self._lost, self._warned_at, self._is_waiting = 0, -_WARN_EVERY, False
+        self._binding = binding
+        self._seconds = seconds
+        self._lease_seconds = lease_seconds
+        self._count = count
+        self._expected: dict[str, Handover] = {}
+        self._protected: dict[str, Handover] = {}
+        """Handovers whose blocks have arrived. The SDK renews their leases."""
+        self._asked: dict[int, Handover | None] = {}
+        self._lost = 0
+        self._warned_at = -_WARN_EVERY
+        self._is_waiting = False
 
-    def promise(self, tokens: int) -> dict[str, Any] | None:
+    def transfer_params(self, tokens: int) -> dict[str, Any] | None:
         """Returns the `kv_transfer_params` for the answer of a prefill engine."""
         namespace = self._binding.usable
         if namespace is None or not tokens or not self._binding.is_ready:
@@ -74,9 +82,10 @@ class Handovers:
 
     def expect(
         self, request_id: str, params: Mapping[str, Any], blocks: Callable[[int], tuple[bytes, int, int] | None]
-    ) -> Promise | None:
-        """Returns what the prefill engine has promised a request, if this engine can load it. Call `end` later."""
-        given, namespace = params.get(FIELD), self._binding.usable
+    ) -> Handover | None:
+        """Returns what the prefill engine hands over for a request, if this engine can load it. Call `end` later."""
+        given = params.get(FIELD)
+        namespace = self._binding.usable
         tokens = given.get("tokens") if isinstance(given, Mapping) else None
         # With `do_remote_prefill`, another connector brings the blocks.
         if not isinstance(tokens, int) or tokens <= 0 or params.get("do_remote_prefill"):
@@ -84,72 +93,79 @@ class Handovers:
         if namespace is not None and params[FIELD].get("namespace") != namespace.name:
             self._lose(f"the prefill engine does not use namespace {namespace.name}. Start both with the same settings")
             return None
-        promise = self._expected[request_id] = Promise(request_name(f"handover {request_id}"), tokens, blocks)
-        return promise
+        handover = self._expected[request_id] = Handover(request_name(f"handover {request_id}"), tokens, blocks)
+        return handover
 
-    def must_wait(self, promise: Promise) -> bool:
-        """Returns whether the promised blocks can still arrive."""
+    def must_wait(self, handover: Handover) -> bool:
+        """Returns whether the expected blocks can still arrive."""
         self._collect(0.0)
-        self._advance(promise)
-        must_wait = promise.deadline is not None and not promise.is_over
+        self._advance(handover)
+        must_wait = handover.deadline is not None and not handover.is_over
         self._is_waiting |= must_wait
         return must_wait
 
     def end(self, request_id: str) -> None:
         """Stops protecting the blocks of a request."""
-        if (promise := self._expected.pop(request_id, None) or self._protected.pop(request_id, None)) is not None:
-            promise.is_over = True
+        if (handover := self._expected.pop(request_id, None) or self._protected.pop(request_id, None)) is not None:
+            handover.is_over = True
             if (namespace := self._binding.namespace) is not None:
-                namespace.release([promise.lease.id] if promise.lease else [], requests=[promise.name])
+                namespace.release([handover.lease.id] if handover.lease else [], requests=[handover.name])
 
     def after_step(self, is_idle: bool) -> None:
         # Otherwise an engine without other work would use the processor that the saves need.
         self._collect(_PAUSE if is_idle and self._is_waiting else 0.0)
         self._is_waiting = False
-        for request_id, promise in list(self._expected.items()):
-            self._advance(promise)
-            if promise.is_over and promise.has_arrived and promise.lease and (namespace := self._binding.namespace):
-                namespace.keep_renewed(promise.lease)
+        for request_id, handover in list(self._expected.items()):
+            self._advance(handover)
+            if handover.is_over and handover.has_arrived and handover.lease and (namespace := self._binding.namespace):
+                namespace.keep_renewed(handover.lease)
                 self._protected[request_id] = self._expected.pop(request_id)
 
-    def _advance(self, promise: Promise) -> None:
+    def _advance(self, handover: Handover) -> None:
         now = time.monotonic()
-        if not promise.is_over and promise.deadline is not None:
-            if promise.has_arrived:
-                promise.is_over, self._lost = True, 0
+        if not handover.is_over and handover.deadline is not None:
+            if handover.has_arrived:
+                handover.is_over = True
+                self._lost = 0
                 self._count("handovers")
             elif not self._binding.is_ready:
-                promise.is_over = True
+                handover.is_over = True
                 self._lose("the server is unreachable")
             # A long step must not decide by a lookup from before it.
-            elif promise.asked_at > promise.deadline and promise.ticket is None:
-                promise.is_over = True
+            elif handover.asked_at > handover.deadline and handover.ticket is None:
+                handover.is_over = True
                 self._lose("its blocks did not arrive in time. Do both engines use the same server or cluster?")
-        pause = self._lease_seconds / 2 if promise.is_over else _PAUSE
-        if promise.ticket is None and now - promise.asked_at >= pause and (blocks := promise.blocks(promise.tokens)):
-            keys, key_len, promise.tokens = blocks
-            if promise.deadline is None:
-                promise.deadline = now + (self._seconds if self._lost < _MAX_LOST else min(_BRIEF_WAIT, self._seconds))
-            query = kvkeep.Query(keys, key_len=key_len, lease=self._lease_seconds, request_id=promise.name)
-            promise.ticket, promise.asked_at = self._submit(query, promise), now
+        pause = self._lease_seconds / 2 if handover.is_over else _PAUSE
+        if (
+            handover.ticket is None
+            and now - handover.asked_at >= pause
+            and (blocks := handover.blocks(handover.tokens))
+        ):
+            keys, key_len, handover.tokens = blocks
+            if handover.deadline is None:
+                handover.deadline = now + (self._seconds if self._lost < _MAX_LOST else min(_BRIEF_WAIT, self._seconds))
+            query = kvkeep.Query(keys, key_len=key_len, lease=self._lease_seconds, request_id=handover.name)
+            handover.ticket = self._submit(query, handover)
+            handover.asked_at = now
 
-    def _submit(self, query: kvkeep.Query, promise: Promise | None) -> int | None:
+    def _submit(self, query: kvkeep.Query, handover: Handover | None) -> int | None:
         if (namespace := self._binding.usable) is None:
             return None
         ticket = namespace.submit_lookup(query, queue=QUEUE, call=kvkeep.Call(deadline=self._seconds).uncounted())
         if ticket is not None:
-            self._asked[ticket] = promise
+            self._asked[ticket] = handover
         return ticket
 
     def _collect(self, wait: float) -> None:
         if (namespace := self._binding.namespace) is None or not (self._asked or wait):
             return
         for done in namespace.wait(QUEUE, 512, wait) if wait else namespace.poll(QUEUE, 512):
-            if (promise := self._asked.pop(done.ticket, None)) is None:
+            if (handover := self._asked.pop(done.ticket, None)) is None:
                 continue
-            promise.ticket = None
+            handover.ticket = None
             for prefix in done.lookup_results or ():
-                promise.has_arrived, promise.lease = prefix.prefix_tokens >= promise.tokens, prefix.lease
+                handover.has_arrived = prefix.prefix_tokens >= handover.tokens
+                handover.lease = prefix.lease
                 if prefix.reason in ("unreachable", "restart"):
                     self._binding.check_again()
 

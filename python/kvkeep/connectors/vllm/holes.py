@@ -1,4 +1,8 @@
-"""Blocks that a save has not stored. They are saved again as long as vLLM's own cache still has them."""
+"""Retries the blocks that a save has failed to store.
+
+A hit ends at the first missing block, so one such hole makes the rest of its prefix useless. Holes are saved again
+as long as vLLM's own cache still has them.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +37,8 @@ class Holes:
 
     def __init__(self, blocks: list[Any]):
         """`blocks`: those of vLLM's pool."""
-        self._blocks, self._room = blocks, 2 * len(blocks)
+        self._blocks = blocks
+        self._room = 2 * len(blocks)
         self._waiting: list[_Hole] = []
 
     def contents_of(self, save: Save) -> Contents:

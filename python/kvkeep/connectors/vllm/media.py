@@ -50,7 +50,7 @@ class _Content:
     ended: int = 0
     """Numbers of digests. Each of the two threads writes only one of them."""
     digest: bytes | None = None
-    is_doubtful: bool = False
+    is_ambiguous: bool = False
     """vLLM's own caches can hold other content under this id."""
 
 
@@ -74,7 +74,7 @@ class Media:
 
     @property
     def is_known(self) -> bool:
-        return not self.items or not (self.is_pending or any(item.content.is_doubtful for item in self.items))
+        return not self.items or not (self.is_pending or any(item.content.is_ambiguous for item in self.items))
 
     def digests(self) -> dict[int, bytes]:
         """By the index in the request's `mm_features`. Needs `is_known`, as does `key`."""
@@ -125,14 +125,14 @@ class MediaDigests:
         self._contents.move_to_end(short)
         if len(self._contents) > _MAX_REMEMBERED:
             self._contents.popitem(last=False)
-        if content.data() is data or content.is_doubtful:
+        if content.data() is data or content.is_ambiguous:
             return content
         if self._room.acquire(blocking=False):
             content.data = weakref.ref(data)
             content.begun += 1
             self._reader.submit(self._read, content, sorted(data.get_data().items()))
         else:
-            self._doubt(content, _BUSY)
+            self._mark_ambiguous(content, _BUSY)
         return content
 
     def _read(self, content: _Content, fields: object) -> None:
@@ -142,15 +142,15 @@ class MediaDigests:
                 digest.update(piece)
             content.digest = content.digest or digest.digest()
             if content.digest != digest.digest():
-                self._doubt(content, _REUSED)
+                self._mark_ambiguous(content, _REUSED)
         except Exception:  # noqa: BLE001 (whatever the reason, the content is unknown)
-            self._doubt(content, _UNREADABLE)
+            self._mark_ambiguous(content, _UNREADABLE)
         finally:
             content.ended += 1
             self._room.release()
 
-    def _doubt(self, content: _Content, problem: str) -> None:
-        content.is_doubtful = True
+    def _mark_ambiguous(self, content: _Content, problem: str) -> None:
+        content.is_ambiguous = True
         self._warn(problem)
 
     def _warn(self, problem: str) -> None:

@@ -55,7 +55,8 @@ class _Run:
         )
         if not is_alike or stride < self.bytes or other.offset != self.offset + self.count * stride:
             return False
-        self.stride, self.count = stride, self.count + 1
+        self.stride = stride
+        self.count = self.count + 1
         return True
 
 
@@ -74,7 +75,8 @@ def placement_of(
     devices = {kv_caches[layer].device for group in groups for layer in group.layer_names}
     if len(devices) > 1:
         raise Unsupported("the KV cache of a worker is on several devices")
-    regions, memory = [], None
+    regions = []
+    memory = None
     for device in devices:
         if (number := gpu.number_of(device)) is not None:
             _check_gpu(vllm_config)
@@ -107,8 +109,10 @@ def _pieces(kv_cache_config: Any, group: Any, kv_caches: Mapping[str, torch.Tens
     for layer, spec in zip(group.layer_names, layer_specs(group), strict=True):
         if not isinstance(tensor := kv_caches.get(layer), torch.Tensor):
             raise Unsupported(f"layer {layer} has no KV cache")
-        storage, size = tensor.untyped_storage(), tensor.element_size()
-        allocation, offset = (storage.data_ptr(), storage.nbytes()), tensor.data_ptr() - storage.data_ptr()
+        storage = tensor.untyped_storage()
+        size = tensor.element_size()
+        allocation = (storage.data_ptr(), storage.nbytes())
+        offset = tensor.data_ptr() - storage.data_ptr()
         block_stride = _block_stride(kv_cache_config, layer)
         if block_stride % (tensor.stride(0) * size):
             raise Unsupported(f"the blocks of layer {layer} are not placed as vLLM's configuration says")
@@ -151,7 +155,8 @@ def shared(address: int, size: int) -> kvkeep.Region | None:
     it during this call.
     """
     page = mmap.PAGESIZE
-    first, end = address // page * page, -(-(address + size) // page) * page
+    first = address // page * page
+    end = -(-(address + size) // page) * page
     if region := _shared.get(first):
         # Another connector of this worker has shared it already.
         return region

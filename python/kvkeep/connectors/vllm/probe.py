@@ -56,17 +56,25 @@ class Probe:
     ):
         """`block_tokens`: the probe fills whole blocks of this size. `max_wait`: seconds for which prompts wait for the
         server's answer. `count`: increments a counter."""
-        self._engine, self._binding, self._max_wait, self._count = engine, binding, max_wait, count
-        self.block_tokens, self.tokens = block_tokens, -(-PROBE_TOKENS // block_tokens) * block_tokens
-        self._prefix, self._request_id = f"kvkeep-probe-{uuid.uuid4().hex}", ""
-        self._state, self._since, self._tries = _State.DUE, 0.0, 0
+        self._engine = engine
+        self._binding = binding
+        self._max_wait = max_wait
+        self._count = count
+        self.block_tokens = block_tokens
+        self.tokens = -(-PROBE_TOKENS // block_tokens) * block_tokens
+        self._prefix = f"kvkeep-probe-{uuid.uuid4().hex}"
+        self._request_id = ""
+        self._state = _State.DUE
+        self._since = 0.0
+        self._tries = 0
         self._first_wait: float | None = None
         self._compared = threading.Event()
         self.value_types: set[torch.dtype | None] = set()
         if engine is None:
             self.skip("vLLM's engine was not found, so new weights are not noticed either")
             return
-        model, self.value_types = engine.config.model_config, engine.value_types()
+        model = engine.config.model_config
+        self.value_types = engine.value_types()
         known = [each for each in self.value_types if each is not None]
         if not known:
             self.skip("the values of its KV cache are packed with their scales")
@@ -154,7 +162,8 @@ class Probe:
         self._state = _State.FAILED
 
     def _matches(self, namespace: kvkeep.Namespace, computed: Sketch) -> bool:
-        (note, early, late), call = self._positions, kvkeep.Call(deadline=_CALL_SECONDS)
+        note, early, late = self._positions
+        call = kvkeep.Call(deadline=_CALL_SECONDS)
         if not self._comparison.with_probe(namespace, computed, call):
             return False
         return self._position_comparison.with_probe(namespace, early, call, late, note)

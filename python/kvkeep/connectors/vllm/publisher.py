@@ -1,4 +1,7 @@
-"""vLLM's publisher of KV events, for another thread than the scheduler's. An idle engine asks no connector for events."""
+"""Lets a background thread use vLLM's publisher of KV events.
+
+An idle engine asks no connector for events, so routers would otherwise not hear of changes until the next request.
+"""
 
 from __future__ import annotations
 

@@ -10,7 +10,7 @@ from typing import Any
 import kvkeep
 
 from ..hints import SessionHints
-from .handover import Promise
+from .handover import Handover
 from .layout import Shape
 from .limits import RequestLimits
 from .messages import Blocks
@@ -34,7 +34,7 @@ class RequestState:
     local_tokens: int = 0
     """Tokens in the engine's own cache, as of its last question."""
     load_from: int | None = None
-    """First block of the load that was promised to vLLM. None: there is none."""
+    """First block of the load that was reported to vLLM as a hit. None: there is none."""
     load_tiers: bytes = b""
     """The tier of each block of that load."""
     hit_tokens: int = 0
@@ -51,7 +51,7 @@ class RequestState:
     with_state: int = 0
     """Number of blocks up to the last one whose recurrent state is stored or being saved."""
     with_window: int = 0
-    """The same for windows."""
+    """Number of blocks up to the last one whose window is stored or being saved."""
     branches: tuple[int, ...] = ()
     """The tokens that it shares with earlier prompts, in the store and in vLLM's own cache."""
     filled: int = 0
@@ -62,7 +62,7 @@ class RequestState:
     """Its session waits for this."""
     hands_over: bool = False
     """A decode engine continues this request."""
-    promise: Promise | None = None
+    handover: Handover | None = None
     """A prefill engine has computed this prompt."""
     asked_before: bool = False
     has_failed: bool = False
@@ -71,14 +71,16 @@ class RequestState:
 
 class RequestKeys:
     def __init__(self, shape: Shape, sharing: Sharing):
-        self._shape, self._sharing = shape, sharing
+        self._shape = shape
+        self._sharing = sharing
 
     def extend(self, state: RequestState) -> bool:
         """Returns False if the blocks of this request cannot be shared at the moment."""
         suffix = self._sharing.suffix(state.share)
         if suffix is None:
             return False
-        have, every = len(state.keys) // state.key_len if state.key_len else 0, self._shape.hashes_per_block
+        have = len(state.keys) // state.key_len if state.key_len else 0
+        every = self._shape.hashes_per_block
         if hashes := state.request.block_hashes[(have + 1) * every - 1 :: every]:
             if (media := state.share.media).items:
                 size = self._shape.tokens_per_block

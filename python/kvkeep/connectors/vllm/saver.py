@@ -20,8 +20,10 @@ from .metrics import Stats
 from .request_state import RequestKeys, RequestState
 from .saves import Ended, Saves
 
-CROWD, _GATHERED = 32, 8
-"""With so many requests in a step, the blocks of an answer are saved this many at a time, because each save takes the engine's thread."""
+CROWD = 32
+"""With this many requests in a step, the blocks of an answer are saved in batches, because each save takes the engine's thread."""
+_GATHERED = 8
+"""Number of an answer's blocks in one batch."""
 
 Tables = Callable[[str], Sequence[Any]]
 """Returns the block ids of a request, by group."""
@@ -33,8 +35,12 @@ class Saver:
     def __init__(
         self, shape: Shape, keys: RequestKeys, saves: Saves, handovers: Handovers, binding: Binding, stats: Stats
     ):
-        self._shape, self._keys, self._saves = shape, keys, saves
-        self._handovers, self._binding, self._stats = handovers, binding, stats
+        self._shape = shape
+        self._keys = keys
+        self._saves = saves
+        self._handovers = handovers
+        self._binding = binding
+        self._stats = stats
         self._checkpoints = Checkpoints(shape)
         self._planned: list[tuple[RequestState, Save]] = []
 
@@ -69,7 +75,9 @@ class Saver:
         full = self._keys.whole_blocks(state, state.limits.savable(state.request.num_computed_tokens + tokens))
         if full <= state.saved or not self._keys.extend(state):
             return
-        first, state.saved, tables = state.saved, full, block_ids(state.request.request_id)
+        first = state.saved
+        tables = block_ids(state.request.request_id)
+        state.saved = full
         # The request that computed a block of vLLM's own cache has usually saved it. A handover waits for its own saves.
         if not state.hands_over:
             first += self._saved_by_others(state, first, min(full, state.local_tokens // self._shape.tokens_per_block))
@@ -80,7 +88,8 @@ class Saver:
                 self._save_windows(state, tables, checkpoint, min(last, full))
 
     def _saved_by_others(self, state: RequestState, first: int, end: int) -> int:
-        keys, size = self._keys.between(state, first, end), state.key_len
+        keys = self._keys.between(state, first, end)
+        size = state.key_len
         return self._saves.saved_since((keys[at : at + size] for at in range(0, len(keys), size)), state.known_at)
 
     def _save_windows(self, state: RequestState, tables: Sequence[Any], checkpoint: int, end: int) -> None:
@@ -92,11 +101,10 @@ class Saver:
 
     def gather(self, state: RequestState, full: int) -> bool:
         """Returns whether the new blocks of an answer wait for further ones. Sessions and handovers need theirs at the end."""
-        request, per_block = state.request, self._shape.tokens_per_block
-        first, last = (
-            request.num_prompt_tokens // per_block,
-            (request.num_prompt_tokens + request.max_tokens - 1) // per_block,
-        )
+        request = state.request
+        per_block = self._shape.tokens_per_block
+        first = request.num_prompt_tokens // per_block
+        last = (request.num_prompt_tokens + request.max_tokens - 1) // per_block
         if (
             first <= state.saved
             and full < min(last, state.saved + _GATHERED)
@@ -107,7 +115,8 @@ class Saver:
 
     def save_rest(self, state: RequestState, block_ids: Tables) -> None:
         """For a request that has ended, and still has its blocks. The next turn continues after its answer."""
-        request, planned = state.request, len(self._planned)
+        request = state.request
+        planned = len(self._planned)
         if request.status.name in ("FINISHED_LENGTH_CAPPED", "FINISHED_STOPPED"):
             # The key of a block that the last step has filled was unknown when that step was built.
             state.filled = (request.num_tokens - 1) // self._shape.tokens_per_block
@@ -143,7 +152,8 @@ class Saver:
     def _plan(
         self, state: RequestState, first: int, end: int, ids: tuple[list[int], ...], is_checkpoint: bool = False
     ) -> None:
-        request, blocks = state.request, self._keys.blocks(state, first, end, ids)
+        request = state.request
+        blocks = self._keys.blocks(state, first, end, ids)
         parent = self._keys.between(state, first - 1, first) if first else None
         about = (request.num_prompt_tokens, state.hints, state.traceparent, is_checkpoint)
         self._planned.append((state, Save(self._saves.number(), request.request_id, blocks, parent, first, *about)))
@@ -174,7 +184,8 @@ class Saver:
             state.with_state = 0
 
     def end(self, ended: Ended) -> None:
-        save, state = ended.save, ended.request
+        save = ended.save
+        state = ended.request
         self._stats.count("save_blocks", 0 if save.is_checkpoint else ended.stored)
         self._stats.count("save_bytes", self._shape.bytes_of(save.blocks.ids, ended.stored))
         if ended.is_repeated:

@@ -130,8 +130,8 @@ class SchedulerSide:
         state.info = hints.info(request.num_tokens)
         state.hands_over = self._may_hand_over and params.get("do_remote_decode") is True
         if self._may_load(state):
-            state.promise = self._handovers.expect(request.request_id, params, lambda tokens: self._promised(state, tokens))
-            if state.promise is None and self._binding.usable is not None:
+            state.handover = self._handovers.expect(request.request_id, params, lambda tokens: self._promised(state, tokens))
+            if state.handover is None and self._binding.usable is not None:
                 self._unasked[request.request_id] = state
                 self._ask_ahead()
 
@@ -288,7 +288,7 @@ class SchedulerSide:
         if not state.hands_over:
             return None
         self._saver.protect(state)
-        return self._handovers.promise(blocks * self._shape.tokens_per_block)
+        return self._handovers.transfer_params(blocks * self._shape.tokens_per_block)
 
     def reset(self) -> None:
         self._sharing.on_new_weights()
@@ -350,7 +350,7 @@ class SchedulerSide:
             return False
         keys = self._keys.between(state, 0, blocks)
         tokens = blocks * self._shape.tokens_per_block
-        us_per_token = None if state.promise else self._speed.us_per_token
+        us_per_token = None if state.handover else self._speed.us_per_token
         within = answer_within(tokens, us_per_token, self._options.max_lookup_seconds)
         session = state.hints.session if state.hints.store else ""
         recall = worth_waiting(tokens, us_per_token, self._options.max_lookup_seconds)
@@ -362,9 +362,9 @@ class SchedulerSide:
         return is_asked
 
     def _awaits_handover(self, state: RequestState) -> bool:
-        promise = state.promise
-        is_needed = promise is not None and min(promise.tokens, state.request.num_tokens - 1) > state.local_tokens
-        return is_needed and self._handovers.must_wait(promise)
+        handover = state.handover
+        is_needed = handover is not None and min(handover.tokens, state.request.num_tokens - 1) > state.local_tokens
+        return is_needed and self._handovers.must_wait(handover)
 
     def _promised(self, state: RequestState, tokens: int) -> tuple[bytes, int, int] | None:
         blocks = self._keys.whole_blocks(state, tokens)
@@ -414,7 +414,7 @@ class SchedulerSide:
 
     def _must_load(self, state: RequestState) -> bool:
         # A decode engine must not compute prompts, even if it could do that faster.
-        return self._options.always_load or state.promise is not None
+        return self._options.always_load or state.handover is not None
 
     def _compute_seconds(self, first: int, end: int) -> float | None:
         declared = self._options.prefill_us_per_token

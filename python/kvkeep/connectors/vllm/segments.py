@@ -37,7 +37,8 @@ class Spacing:
         if not with_attention:
             return None
         number = min(with_attention, key=lambda number: rule_of(groups[number]) != "all")
-        sizing, workers = sizing_of(groups[number]), vllm_config.parallel_config.decode_context_parallel_size
+        sizing = sizing_of(groups[number])
+        workers = vllm_config.parallel_config.decode_context_parallel_size
         event_tokens = sizing.block_size * (workers if sizing.dcp_sharded else 1)
         _, hash_tokens = resolve_kv_cache_block_sizes(kv_cache_config, vllm_config)
         return cls(number, hash_tokens, event_tokens, max(event_tokens, block_tokens[number]))

@@ -53,8 +53,12 @@ class Sharing:
     ):
         """`max_wait`: seconds for which a request waits for the digests of its adapter and media. `count`: increments a counter.
         `has_host_cache`: vLLM keeps blocks under its own keys even after its prefix cache was emptied."""
-        self._adapters, self._probe, self._max_wait = adapters, probe, max_wait
-        self._count, self._on_reset, self._has_host_cache = count, on_reset, has_host_cache
+        self._adapters = adapters
+        self._probe = probe
+        self._max_wait = max_wait
+        self._count = count
+        self._on_reset = on_reset
+        self._has_host_cache = has_host_cache
         self._salt = b""
         """Random after a reset, so that no other engine finds the new blocks, and this one finds no old ones."""
         self._with_adapter: set[Share] = set()

@@ -1,4 +1,5 @@
-"""Reads the KV cache of a worker as numbers, for the probe and for the check that they are finite."""
+"""Interprets the bytes of a worker's KV cache as numbers, so that they can be compared with those of other engines
+and checked for NaN and infinity."""
 
 from __future__ import annotations
 
@@ -42,7 +43,8 @@ def pages(
     vllm_config: Any, kv_cache_config: Any, kv_caches: Mapping[str, torch.Tensor], blocks: Mapping[int, int]
 ) -> list[torch.Tensor]:
     """Returns the values in one block of these groups, for each layer whose type is known."""
-    found, types = [], value_types_of(vllm_config)
+    found = []
+    types = value_types_of(vllm_config)
     for group, block in blocks.items():
         for layer in kv_cache_config.kv_cache_groups[group].layer_names:
             if (value_type := types.get(layer)) is not None:
@@ -88,7 +90,8 @@ def _state_runs(spec: Any, speculates: bool) -> Iterator[Run]:
 def _attention_runs(spec: Any, layer: Any) -> list[Run]:
     if (dtype := _plain_type(spec, layer)) is None:
         return []
-    content, page = spec.unpadded_page_size_bytes, spec.page_size_bytes
+    content = spec.unpadded_page_size_bytes
+    page = spec.page_size_bytes
     if content == page:
         return [Run(0, page, dtype)]
     if not isinstance(tensor := getattr(layer, "kv_cache", None), torch.Tensor) or not tensor.numel():

@@ -1,4 +1,7 @@
-"""What the scheduler's connector asks of those in the workers, once, before the first step."""
+"""Calls from the connector in vLLM's scheduler to the connectors in its workers.
+
+Only the workers have the model and its KV cache, so the scheduler's side asks them once, before the first step.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,8 @@ class Workers:
 
     def __init__(self, call: Callable[..., list[Any]], options: dict[str, Any]):
         """`call`: vLLM's `collective_rpc`."""
-        self._call, self._options = call, options
+        self._call = call
+        self._options = options
 
     def stages(self) -> list[Stage]:
         """Raises Unsupported."""
@@ -57,7 +61,7 @@ def _finish_loads_in_worker(worker: Any, options: dict[str, Any]) -> bool:
 def _connector_of_worker(options: dict[str, Any]) -> Any:
     waiting = [get_kv_transfer_group()]
     for connector in waiting:
-        # Those of a MultiConnector.
+        # A MultiConnector contains further connectors.
         waiting += getattr(connector, "_connectors", ())
         if hasattr(connector, "begin_worker") and connector._kv_transfer_config.kv_connector_extra_config == options:
             return connector
@@ -65,7 +69,8 @@ def _connector_of_worker(options: dict[str, Any]) -> Any:
 
 
 def _stage_of_worker(worker: Any, options: dict[str, Any]) -> tuple[int, Stage] | None:
-    parallel, connector = worker.vllm_config.parallel_config, _connector_of_worker(options)
+    parallel = worker.vllm_config.parallel_config
+    connector = _connector_of_worker(options)
     per_stage = parallel.tensor_parallel_size * parallel.prefill_context_parallel_size
     return None if connector is None else (parallel.rank // per_stage, connector.stage)
 

@@ -1,5 +1,7 @@
-//! Rejects replies to a listing that are no listing. `object_store` reads any XML with status 200 as one without objects, including
-//! an error document and the maintenance page of a proxy.
+//! Validates the storage's replies to list requests.
+//!
+//! `object_store` parses any XML with status 200 as an empty listing, even an error document or a proxy's maintenance
+//! page. Archived sessions would then seem not to exist, so such replies are turned into errors.
 
 use futures_util::future::BoxFuture;
 use object_store::ClientOptions;

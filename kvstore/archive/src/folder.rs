@@ -1,4 +1,7 @@
-//! An archive in a folder, which is often a mount point. While nothing is mounted there, no request may use the disk below it.
+//! An archive in a folder of the file system.
+//!
+//! Such a folder is often a mount point. While nothing is mounted, it looks like an empty archive and writes would land
+//! on the disk below it, so requests must fail instead.
 
 use std::fs;
 use std::os::unix::ffi::OsStrExt as _;
@@ -19,7 +22,8 @@ pub(crate) struct ArchiveFolder {
 const MAX_DEPTH: usize = 6;
 
 impl Listing {
-    /// Adds a file, or everything in a folder, until the page is full. `object_store` would end at the first bad name or unreadable folder. Blocks.
+    /// Adds a file, or everything in a folder, until the page is full. `object_store` would end at the first bad name
+    /// or unreadable folder. Blocks the calling thread.
     pub fn walk(&mut self, file: &Path, path: String) {
         match self.try_walk(file, &path) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => self.unlisted.push((path, error)),
@@ -60,7 +64,7 @@ impl Listing {
 }
 
 impl ArchiveFolder {
-    /// Creates the archive, unless the file `record` says that this node has used it before. Blocks.
+    /// Creates the archive, unless the file `record` says that this node has used it before. Blocks the calling thread.
     pub fn open(path: &Path, record: &Path) -> std::io::Result<Self> {
         let path: PathBuf = path.components().collect();
         if !fs::read(record).is_ok_and(|used| used == path.as_os_str().as_bytes()) {

@@ -1,4 +1,8 @@
-//! The objects `owner/TERM`. Each takeover creates the next one, and the cluster with the highest term keeps rewriting it.
+//! Reads and writes the objects that show which cluster owns the archive.
+//!
+//! Only one cluster may write at a time, and clusters see each other only through the storage. Each takeover creates an
+//! object `owner/TERM` with the next number, and the cluster with the highest term keeps rewriting its object to show
+//! that it is alive.
 
 use std::sync::Arc;
 

@@ -1,4 +1,7 @@
-//! An object that shows that sessions have left for this archive. A wrong or new archive lacks it, and would report them as missing.
+//! Detects that a cluster was pointed at the wrong archive.
+//!
+//! With a mistyped path or a new bucket, every idle session would seem not to exist. A marker object is therefore
+//! written before the first session leaves the cluster, and a wrong archive is recognized by its absence.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,7 +14,7 @@ use crate::bucket::{ArchiveBucket, Urgency};
 const PATH: &str = "has-idle-sessions";
 const TEXT: &str = "This archive has the only copy of idle sessions of KVKeep. Keep this file with it.\n";
 
-/// See the module.
+/// Reads and writes the object that marks an archive as the home of idle sessions.
 pub struct IdleMark {
     bucket: Arc<ArchiveBucket>,
     is_seen: AtomicBool,

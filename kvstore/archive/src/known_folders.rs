@@ -1,5 +1,7 @@
-//! The folders whose objects are in the inventory. A small archive is known completely. Of a large one, a node knows the folders of
-//! the cluster's sessions, and others only while it works with them.
+//! Tracks which folders of the archive a node has listed and keeps in memory.
+//!
+//! A small archive fits into a node's inventory completely, but a large one does not. The node then keeps the folders
+//! of the cluster's sessions, and others only while it works with them.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -19,7 +21,7 @@ pub struct FolderHold {
     pub folder: Scope,
     /// How often the folder was forgotten because of its deletion.
     deletions: Arc<AtomicU64>,
-    /// That number at the start. `None`: it was being deleted then.
+    /// The number of deletions when the hold began, or `None` if the folder was being deleted then.
     began_with: Option<u64>,
     /// What the listing for a client has read with the heads. The inventory does not keep it.
     pub(crate) indexes: ObjectIndexes,

@@ -1,4 +1,7 @@
-//! Lists folders and pages of the archive, and brings the inventory in step with them.
+//! Lists the archive, by folder or by page.
+//!
+//! Other nodes write and delete objects too, so a node's in-memory view of them, the inventory, becomes stale. Each
+//! listing brings the part that it covers up to date.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::time::{Duration, Instant};
@@ -109,10 +112,10 @@ impl Archive {
         Ok(())
     }
 
-    /// As [`Self::refresh`], unless [`Self::knows_recently`].
+    /// Lists a folder and updates the inventory, unless the folder was [listed recently](Self::knows_recently).
     ///
     /// # Errors
-    /// As [`Self::refresh`].
+    /// Fails for the same reasons as [`Self::refresh`].
     pub async fn refresh_if_old(&self, folder: Scope) -> Result<FolderHold> {
         let hold = self.hold(folder);
         if self.knows_recently(folder) { Ok(hold) } else { self.refresh(folder, Urgency::Background).await }
@@ -121,7 +124,7 @@ impl Archive {
     /// Lists everything twice, unless the archive has more than `archive.listed_objects`.
     ///
     /// # Errors
-    /// As [`Self::refresh`].
+    /// Fails for the same reasons as [`Self::refresh`].
     pub async fn refresh_all(&self) -> Result<Option<ArchivePage>> {
         let began = self.runtime.now();
         let objects = self.config.listed_objects as usize;
@@ -152,7 +155,7 @@ impl Archive {
     /// Lists a page, and reads the heads of new objects.
     ///
     /// # Errors
-    /// As [`Self::refresh`].
+    /// Fails for the same reasons as [`Self::refresh`].
     pub async fn read_page(&self, request: PageRequest) -> Result<ArchivePage> {
         let began = self.runtime.now();
         let root = request.namespace.map_or(ROOT.into(), |namespace| Scope { namespace, session: None }.to_string());
@@ -226,7 +229,8 @@ impl Archive {
         let sizes: BTreeMap<_, _> =
             listing.iter().filter_map(|object| Some((ObjectName::parse(&object.path)?, object.bytes))).collect();
         known.iter().filter(|name| !sizes.contains_key(name)).for_each(|name| self.forget(name));
-        let (mut new, mut unreadable) = (Vec::new(), Vec::new());
+        let mut new = Vec::new();
+        let mut unreadable = Vec::new();
         for (name, bytes) in sizes.iter().filter(|(name, _)| !self.is_deleted(name.copy.scope())) {
             let is_readable = self.inventory().get(name).map(Result::is_ok);
             if *bytes != name.bytes {
@@ -253,7 +257,7 @@ impl Archive {
     }
 
     /// Removes the folders from the inventory that nobody needs, unless it is complete. `has_session` says whether the cluster has the
-    /// session of a copy, or another one with its id. Blocks.
+    /// session of a copy, or another one with its id. Blocks the calling thread.
     pub fn forget_unused(&self, has_session: impl Fn(CopyId, Option<&SessionId>) -> bool) {
         let mut after = None;
         loop {

@@ -1,4 +1,8 @@
-//! Empty objects beside `v1`, whose names record what has happened to sessions. They outlive the cluster and its backups.
+//! Records in the archive what has happened to sessions.
+//!
+//! A cluster that was rebuilt or restored from a backup must still know which sessions were deleted, have left or will
+//! expire. These facts are stored as *marks*: empty objects beside the folder `v1`, whose names hold all the
+//! information.
 //!
 //! ```text
 //! left/NAMESPACE/SESSION/UID-TIME              receipt: the session has left the cluster with the object of this time
@@ -176,7 +180,7 @@ impl ArchiveMarks {
         Ok((page.objects.iter().filter_map(Receipt::parse).collect(), page.is_full))
     }
 
-    /// As [`Self::receipts`], from two listings.
+    /// Returns a page of receipts from two listings, because a single one can omit some.
     pub async fn certain_receipts(
         &self,
         within: Option<Scope>,

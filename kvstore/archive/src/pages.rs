@@ -1,4 +1,7 @@
-//! Cuts a sorted listing into pages that end with a whole folder.
+//! Cuts a sorted listing into pages.
+//!
+//! A large archive must be read in pieces, but a session would look damaged if a piece contained only some of its
+//! objects. Every page therefore ends with a whole folder.
 
 use kvkeep_core::{Error, ErrorKind, Result};
 

@@ -67,7 +67,7 @@ impl Environment for TokioEnvironment {
     }
 }
 
-/// See the module. The default is that of a real server.
+/// A shared source of time, threads and random numbers. The default is that of a real server.
 #[derive(Clone)]
 pub struct Runtime(pub Arc<dyn Environment>);
 

@@ -1,4 +1,7 @@
-//! [`SessionFolder`]: everything that the archive knows of one session id, as a value.
+//! A snapshot of everything that the archive knows about one session id.
+//!
+//! The objects of a session do not show whether it was deleted or has lost a later upload, which is recorded elsewhere
+//! in the archive. [`SessionFolder`] combines both in one value, so that decisions need no further requests.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +19,7 @@ use crate::runtime::Precaution;
 /// How often a folder is listed if objects vanish before their heads are read.
 const MAX_LOOKS: usize = 3;
 
-/// See the module.
+/// A snapshot of the objects and marks that the archive has for one session id.
 pub struct SessionFolder {
     /// The objects, without those of deleted sessions.
     pub objects: Inventory,

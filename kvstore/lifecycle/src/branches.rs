@@ -1,5 +1,7 @@
-//! The former branches of a session, which the SDK creates as forks with [special ids](branch_ids). They share the time to live of their
-//! session, and are deleted with it.
+//! Finds the branches of a session.
+//!
+//! When a conversation is edited, the SDK keeps its former course as a *branch*: a fork with a [special
+//! id](branch_ids). Branches share the time to live of their session, and are deleted with it.
 //!
 //! The archived copy of a superseded branch can be the only one of its conversation. Such a branch is therefore only *emptied*, which
 //! frees its data in the cluster. The uploads delete it when the archive has caught up with its session.

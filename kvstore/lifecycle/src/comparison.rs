@@ -1,4 +1,8 @@
-//! Compares the contents of a session with an archived copy, and fills its lost token ids from there.
+//! Compares the contents of a session with an archived copy.
+//!
+//! After a backup was restored or data was lost, metadata cannot always tell whether one of the two continues the
+//! other. Their blocks and token ids can. Token ids that the cluster has lost are filled in from the copy along the
+//! way.
 
 use kvkeep_archive::SessionCopy;
 use kvkeep_core::catalogue::NamespaceRecord;
@@ -7,7 +11,7 @@ use kvkeep_core::session::text::AppendedTokens;
 use kvkeep_core::{Digest, ErrorKind, Result};
 
 use crate::ports::Ports;
-use crate::text::{TextReader, end_of, join, part_of, proven_end};
+use crate::token_spans::{TokenReader, end_of, join, part_of, proven_end};
 
 /// What a session and a copy have in common.
 #[derive(Default)]
@@ -39,7 +43,7 @@ impl Comparison {
         let digests: Vec<_> =
             session.manifest.iter().filter(|_| session.handle(namespace.id) == current.handle).collect();
         let common_blocks = u64::from(ports.archive.common_blocks(&copy.links, &current, &digests).await?.0);
-        let mut text = TextReader::new(&ports.archive, copy);
+        let mut text = TokenReader::new(&ports.archive, copy);
         let mut archived = Vec::new();
         while !text.has_ended() {
             archived.extend(text.next().await?);

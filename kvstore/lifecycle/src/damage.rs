@@ -1,4 +1,8 @@
-//! Recognizes sessions that have lost data in the cluster, and keeps their copies from being overwritten.
+//! Recognizes sessions that have lost data in the cluster.
+//!
+//! When no replica has all data of a session, its archived copy may be the only complete one, and the next upload must
+//! not overwrite it. Such a copy can be *set aside*: the session gets a new uid, so that its uploads begin another
+//! copy.
 
 use std::sync::Arc;
 
@@ -21,7 +25,8 @@ fn has_no_other_copy(Ports { log, .. }: &Ports, session: &Session) -> bool {
         && session.complete_replicas().all(|member| member == log.member() || log.is_removed(member))
 }
 
-/// Returns whether a session has lost data. It looks at the blocks, because a loss takes a moment to reach the log. Blocks.
+/// Returns whether a session has lost data. It looks at the blocks, because a loss takes a moment to reach the log.
+/// Blocks the calling thread.
 pub(crate) fn has_lost_data(ports: &Ports, place: &SessionPlace, session: &Session) -> bool {
     let needs_blocks =
         session.durability == Durability::Durable && session.handle(place.namespace.id) == place.namespace.handle();
@@ -33,7 +38,7 @@ pub(crate) fn has_lost_data(ports: &Ports, place: &SessionPlace, session: &Sessi
     has_no_other_copy(ports, session) && !is_whole_here()
 }
 
-/// As [`has_lost_data`], on a thread that can block.
+/// Returns whether a session has lost data, without blocking the calling thread.
 pub(crate) async fn is_damaged(ports: &Ports, place: &SessionPlace, session: &Arc<Session>) -> bool {
     let owned = (ports.clone(), place.clone(), Arc::clone(session));
     has_no_other_copy(ports, session)

@@ -1,4 +1,8 @@
-//! Deletes sessions with their branches, and namespaces, for a client. [`crate::sweeper`] then deletes their objects.
+//! Deletes sessions and namespaces on behalf of clients.
+//!
+//! A session and each of its branches can be in the cluster, in the archive or in both, and whatever a deletion misses
+//! could return later. This module finds them all and records their deletion. [`crate::tombstone_gc`] then deletes their
+//! objects in the background.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -8,14 +12,14 @@ use kvkeep_archive::{NameHash, Scope, SessionFolder, Urgency};
 use kvkeep_core::session::{Session, SessionCommand, SessionId, SessionOutcome, SessionRevision};
 use kvkeep_core::{Error, ErrorKind, Result};
 
-use crate::calls::{Intent, SessionCalls};
+use crate::client_calls::{Intent, SessionCalls};
+use crate::folder_gc::FolderGc;
+use crate::listing_cache::ListingCache;
 use crate::locator::{Locator, MAX_LOOKUPS, for_clients, keeps_moving, unreadable};
+use crate::log_records::{LogTime, OutdatedCopies, Tombstone, TombstoneCause};
 use crate::ownership::{ArchiveRole, Ownership};
 use crate::ports::{Ports, SessionPlace};
-use crate::records::{LogTime, OutdatedCopies, Tombstone, TombstoneCause};
-use crate::survey::Survey;
-use crate::sweeper::Sweeper;
-use crate::upkeep::Upkeep;
+use crate::tombstone_gc::TombstoneGc;
 use crate::{branches, damage};
 
 /// A session in the cluster, or else its folder, at a last departure.
@@ -25,15 +29,15 @@ struct FoundSession {
     session: Result<Arc<Session>, SessionFolder>,
 }
 
-/// See the module. The errors are those of [`SessionCalls`].
+/// Deletes sessions and namespaces in both the cluster and the archive. It returns the same errors as [`SessionCalls`].
 pub struct Deletions {
     pub(crate) ports: Ports,
     pub(crate) ownership: Arc<Ownership>,
     pub(crate) locator: Arc<Locator>,
     pub(crate) calls: Arc<SessionCalls>,
-    pub(crate) upkeep: Arc<Upkeep>,
-    pub(crate) sweeper: Arc<Sweeper>,
-    pub(crate) survey: Arc<Survey>,
+    pub(crate) folder_gc: Arc<FolderGc>,
+    pub(crate) tombstone_gc: Arc<TombstoneGc>,
+    pub(crate) listing_cache: Arc<ListingCache>,
 }
 
 impl Deletions {
@@ -71,7 +75,7 @@ impl Deletions {
 
     /// Deletes a session and its branches wherever they are. Returns whether there was any of them.
     pub async fn delete(&self, place: &SessionPlace, deadline: Instant) -> Result<bool> {
-        self.survey.wait_for_listing().await;
+        self.listing_cache.wait_for_listing().await;
         let own = self.find(place.clone()).await?;
         let had_branches = self.delete_branches(place, own.session.as_ref().err(), deadline).await?;
         let existed = self.erase(own, deadline).await?;
@@ -104,7 +108,7 @@ impl Deletions {
     }
 
     fn branches_of(&self, place: &SessionPlace, folder: Option<&SessionFolder>) -> BTreeSet<SessionId> {
-        let mut ids = self.survey.branches_of(place.folder.namespace, &place.name.id);
+        let mut ids = self.listing_cache.branches_of(place.folder.namespace, &place.name.id);
         ids.extend(branches::ids(&self.ports.log.table(), &place.name));
         // A session from a backup does not know its later branches.
         ids.extend(named_branches(folder.unwrap_or(&self.ports.archive.glance(place.folder, &[]))));
@@ -144,7 +148,7 @@ impl Deletions {
             };
             if outcome != SessionOutcome::Moved {
                 ports.archive.add_deleted(place.folder);
-                self.sweeper.mark_at_once(place.folder).await;
+                self.tombstone_gc.mark_at_once(place.folder).await;
                 return Ok(!session.as_ref().is_err_and(|folder| self.locator.has_expired(folder)));
             }
             found = self.find(found.place).await?;
@@ -172,8 +176,8 @@ impl Deletions {
     /// Deletes the sessions with an id, and their branches, in those namespaces of a tenant that only the archive has.
     pub async fn delete_in_former_namespaces(&self, tenant: &str, id: &SessionId, deadline: Instant) -> Result<bool> {
         let mut any = false;
-        for namespace in self.survey.former_namespaces(tenant).await.map_err(for_clients)? {
-            let mut ids = self.survey.branches_of(namespace, id);
+        for namespace in self.listing_cache.former_namespaces(tenant).await.map_err(for_clients)? {
+            let mut ids = self.listing_cache.branches_of(namespace, id);
             let mut all = Vec::new();
             ids.insert(id.clone());
             while let Some(id) = ids.pop_first() {
@@ -208,7 +212,7 @@ impl Deletions {
     async fn delete_folder(&self, folder: Scope, uids: BTreeSet<u64>, deadline: Instant) -> Result<()> {
         self.ownership.wait(deadline).await?;
         self.ports.add_tombstone(folder, &TombstoneCause::Deleted(uids)).await?;
-        self.sweeper.mark_at_once(folder).await;
+        self.tombstone_gc.mark_at_once(folder).await;
         Ok(())
     }
 
@@ -224,7 +228,7 @@ impl Deletions {
         let ended = Session { changed_ms: u64::MAX, ..session.clone() };
         ports.log.change(OutdatedCopies::command(place.name.namespace, &ended, ports.new_uid())).await?;
         let outcome = ports.log.change(SessionCommand::Delete { name: place.name.clone() }).await?;
-        self.upkeep.visit_soon(place.folder, Some((place.name.clone(), ended.revision())));
+        self.folder_gc.visit_soon(place.folder, Some((place.name.clone(), ended.revision())));
         Ok(outcome == SessionOutcome::Deleted(true))
     }
 
@@ -238,14 +242,14 @@ impl Deletions {
     ) -> Result<()> {
         let ports = &self.ports;
         let expired = revision.map(|revision| (place.name.clone(), revision));
-        let visiting = Box::pin(self.upkeep.visit(place.folder, expired.as_ref(), Urgency::Client));
+        let visiting = Box::pin(self.folder_gc.visit(place.folder, expired.as_ref(), Urgency::Client));
         if !ports
             .runtime()
             .timeout(ports.config().get_timeout(), visiting)
             .await
             .is_some_and(|visit| visit.is_ok_and(|visit| visit.is_erased))
         {
-            self.upkeep.visit_soon(place.folder, expired);
+            self.folder_gc.visit_soon(place.folder, expired);
             return Ok(());
         }
         match owns_namespace {

@@ -1,4 +1,8 @@
-//! Chooses the sessions that leave the cluster, or whose blocks do. [`crate::last_copy`] checks that the archive has them whole.
+//! Evicts idle sessions from the cluster to the archive.
+//!
+//! Every node holds the record of every session in memory, and durable blocks occupy NVMe, so a cluster cannot keep all
+//! sessions forever. In a *departure*, it drops the blocks or the whole record of a session, once [`crate::departure_check`]
+//! has confirmed that the archived copy is complete.
 //!
 //! | reason | what leaves | who decides |
 //! |---|---|---|
@@ -20,13 +24,13 @@ use kvkeep_core::session::{MAX_MANIFESTS_BLOCKS, Observation, Session, SessionCo
 use kvkeep_core::{Durability, Result, TenantId};
 use parking_lot::Mutex;
 
+use crate::backoff::SessionBackoff;
 use crate::branches;
-use crate::census::Census;
-use crate::failures::SessionFailures;
-use crate::last_copy::LastCopy;
+use crate::departure_check::DepartureCheck;
 use crate::locator::Locator;
 use crate::ownership::Ownership;
 use crate::ports::{DurableSpace, LifecycleEvent, Ports};
+use crate::receipt_counter::ReceiptCounter;
 use crate::uploads::Uploads;
 
 /// The pause after a search through all sessions is at least this many times as long as the search.
@@ -95,10 +99,10 @@ pub struct Departures {
     ownership: Arc<Ownership>,
     locator: Arc<Locator>,
     uploads: Arc<Uploads>,
-    census: Arc<Census>,
+    receipt_counter: Arc<ReceiptCounter>,
     /// NVMe is short of space, so uploads do not wait for `archive.delay_ms`.
     pub(crate) is_urgent: AtomicBool,
-    failed: SessionFailures,
+    failed: SessionBackoff,
     uses: Mutex<BTreeSet<SessionName>>,
     /// The keys of the shortages that have begun, and have not ended yet.
     short_shares: Mutex<BTreeSet<Option<TenantId>>>,
@@ -112,15 +116,26 @@ impl Departures {
         ownership: &Arc<Ownership>,
         locator: &Arc<Locator>,
         uploads: &Arc<Uploads>,
-        census: &Arc<Census>,
+        receipt_counter: &Arc<ReceiptCounter>,
     ) -> Arc<Self> {
         let (is_urgent, failed, uses, short_shares, collected) = Default::default();
         let ports = ports.clone();
         let ownership = Arc::clone(ownership);
         let locator = Arc::clone(locator);
         let uploads = Arc::clone(uploads);
-        let census = Arc::clone(census);
-        Arc::new(Self { ports, ownership, locator, uploads, census, is_urgent, failed, uses, short_shares, collected })
+        let receipt_counter = Arc::clone(receipt_counter);
+        Arc::new(Self {
+            ports,
+            ownership,
+            locator,
+            uploads,
+            receipt_counter,
+            is_urgent,
+            failed,
+            uses,
+            short_shares,
+            collected,
+        })
     }
 
     fn config(&self) -> &ArchiveSection {
@@ -281,7 +296,8 @@ impl Departures {
         space.shares.iter().copied().filter_map(missing).collect()
     }
 
-    /// Returns the sessions for which `wanted` is true and that no pin keeps, the most idle one first. Blocks.
+    /// Returns the sessions for which `wanted` is true and that no pin keeps, the most idle one first. Blocks the
+    /// calling thread.
     fn by_idleness(
         &self,
         wanted: impl Fn(&SessionName, &Session, u64) -> bool,
@@ -302,7 +318,7 @@ impl Departures {
         session.residence.is_archived && session.unused_ms(self.ports.host.steady_ms()) >= MIN_IDLE_MS
     }
 
-    /// Blocks.
+    /// Chooses the sessions that must leave to end a shortage of space. Blocks the calling thread.
     fn choose_for_space(&self, mut shortage: Shortage, keep: Option<&SessionName>) -> Choice {
         let Ports { log, blocks, .. } = &self.ports;
         let mut choice = Choice::default();
@@ -347,7 +363,8 @@ impl Departures {
             && self.ports.log.namespace(name.namespace).is_some_and(|namespace| !is_private(&namespace.name))
     }
 
-    /// Blocks.
+    /// Chooses the sessions that have been idle for too long, or that exceed a limit of the cluster. Blocks the calling
+    /// thread.
     fn choose_idle(&self) -> Vec<(SessionName, bool)> {
         let config = self.config();
         let sessions = self.ports.log.table().len();
@@ -362,8 +379,8 @@ impl Departures {
             None => above(totals.objects - totals.prefix_objects, u64::from(config.max_objects) * LIMIT_PERCENT / 100),
             Some(_) => 0,
         };
-        let (is_over, is_crowded) =
-            (|idle_ms: u64, limit_ms: u64| limit_ms != 0 && idle_ms >= limit_ms, sessions + blocks + objects > 0);
+        let is_over = |idle_ms: u64, limit_ms: u64| limit_ms != 0 && idle_ms >= limit_ms;
+        let is_crowded = sessions + blocks + objects > 0;
         let loses_blocks =
             |session: &Session, idle_ms| has_durable_blocks(session) && is_over(idle_ms, config.idle_blocks_ms);
         let wanted = |_: &SessionName, session: &Session, idle_ms| {
@@ -398,8 +415,13 @@ impl Departures {
         let check = |(name, only_blocks): (SessionName, bool)| async move {
             let place = ports.place(&name).ok()?;
             let session = ports.stored(&name).filter(|session| self.is_ready(session))?;
-            let last_copy =
-                LastCopy { ports, locator: &self.locator, uploads: &self.uploads, place: &place, session: &session };
+            let last_copy = DepartureCheck {
+                ports,
+                locator: &self.locator,
+                uploads: &self.uploads,
+                place: &place,
+                session: &session,
+            };
             Some((last_copy.check(only_blocks).await, name, session))
         };
         for batch in sessions.chunks(MAX_BATCH) {
@@ -427,7 +449,7 @@ impl Departures {
                 });
             }
             all.extend(left);
-            self.census.add(ready.iter().filter(|one| one.is_first).count() as u64, began).await?;
+            self.receipt_counter.add(ready.iter().filter(|one| one.is_first).count() as u64, began).await?;
             ports.archive.marks.remove(&ready.into_iter().flat_map(|one| one.old_receipts).collect::<Vec<_>>()).await?;
         }
         Ok(all)

@@ -1,4 +1,4 @@
-//! Connects the parts, and collects what an operator must look at.
+//! Wires the components of this crate together, and collects their problems for the status that an operator sees.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,55 +7,55 @@ use std::time::Duration;
 use kvkeep_core::Result;
 use parking_lot::Mutex;
 
-use crate::builder::SessionBuilder;
-use crate::calls::SessionCalls;
-use crate::census::Census;
+use crate::client_calls::SessionCalls;
 use crate::deletions::Deletions;
 use crate::departures::Departures;
-use crate::doubts::Doubts;
+use crate::folder_gc::FolderGc;
+use crate::incremental_scan::Scan;
+use crate::listing_cache::ListingCache;
 use crate::locator::Locator;
-use crate::operator::Operator;
+use crate::operator_commands::Operator;
 use crate::ownership::Ownership;
-use crate::plan::Planner;
 use crate::ports::Ports;
+use crate::receipt_counter::ReceiptCounter;
 use crate::repairs::Repairs;
 use crate::restores::Restores;
-use crate::running::RunningRestores;
-use crate::scan::Scan;
-use crate::survey::Survey;
-use crate::sweeper::Sweeper;
-use crate::upkeep::Upkeep;
+use crate::running_restores::RunningRestores;
+use crate::session_builder::SessionBuilder;
+use crate::tombstone_gc::TombstoneGc;
+use crate::unverified_sessions::UnverifiedSessions;
 use crate::uploads::Uploads;
+use crate::work_queues::WorkPlanner;
 
 /// Maximum number of damaged sessions that one status looks at.
 const MAX_REPORTED: usize = 1024;
 
-/// Makes a part from clones of the parts that it names.
+/// Builds a component from clones of the components that it depends on.
 macro_rules! part {
     ($part:ident { $($shared:ident),* $(; $($own:ident),*)? }) => {
         Arc::new($part { $($shared: $shared.clone(),)* $($($own: Default::default(),)*)? })
     };
 }
 
-/// The lifecycle on one node. Each part uses only those before it.
+/// The components of the lifecycle on one node. Each depends only on those that are declared before it.
 #[expect(missing_docs, reason = "the types describe the fields")]
 pub struct Lifecycle {
     pub ports: Ports,
     pub ownership: Arc<Ownership>,
-    pub(crate) doubts: Arc<Doubts>,
-    pub census: Arc<Census>,
+    pub(crate) unverified: Arc<UnverifiedSessions>,
+    pub receipt_counter: Arc<ReceiptCounter>,
     pub uploads: Arc<Uploads>,
     pub departures: Arc<Departures>,
     pub restores: Arc<Restores>,
     pub(crate) repairs: Arc<Repairs>,
-    pub upkeep: Arc<Upkeep>,
-    pub sweeper: Arc<Sweeper>,
+    pub folder_gc: Arc<FolderGc>,
+    pub tombstone_gc: Arc<TombstoneGc>,
     pub scan: Arc<Scan>,
-    pub survey: Arc<Survey>,
+    pub listing_cache: Arc<ListingCache>,
     pub calls: Arc<SessionCalls>,
     pub deletions: Arc<Deletions>,
     pub operator: Arc<Operator>,
-    pub(crate) planner: Arc<Planner>,
+    pub(crate) planner: Arc<WorkPlanner>,
     /// How long the last search through all sessions has taken.
     pub(crate) search_time: Mutex<Duration>,
     /// The last error of each kind of background work, until it succeeds again.
@@ -66,27 +66,29 @@ impl Lifecycle {
     /// Makes no request. A [`Scheduler`](crate::Scheduler) does the background work.
     pub fn new(ports: Ports) -> Arc<Self> {
         let ownership = Ownership::new(&ports);
-        let doubts = Doubts::new(&ports, &ownership);
+        let unverified = UnverifiedSessions::new(&ports, &ownership);
         let locator = Locator::new(&ports, &ownership);
-        let census = Census::new(&ports, &ownership);
-        let uploads = Uploads::new(&ports, &ownership, &doubts);
-        let departures = Departures::new(&ports, &ownership, &locator, &uploads, &census);
+        let receipt_counter = ReceiptCounter::new(&ports, &ownership);
+        let uploads = Uploads::new(&ports, &ownership, &unverified);
+        let departures = Departures::new(&ports, &ownership, &locator, &uploads, &receipt_counter);
         let builder = SessionBuilder::new(&ports, &departures);
         let running = RunningRestores::default();
         let restores = part!(Restores { ports, ownership, locator, builder, running });
-        let repairs = part!(Repairs { ports, ownership, doubts, locator, uploads, builder, running });
-        let upkeep = Upkeep::new(&ports, &ownership, &locator, &census);
-        let sweeper = Sweeper::new(&ports, &ownership, &census);
-        let scan = Scan::new(&ports, &ownership, &upkeep, &census);
-        let survey = Survey::new(&ports, &ownership, &locator, &sweeper);
-        let calls = part!(SessionCalls { ports, ownership, doubts, locator, restores, repairs, upkeep });
-        let deletions = part!(Deletions { ports, ownership, locator, calls, upkeep, sweeper, survey });
-        let operator = part!(Operator { ports, ownership, locator, census, restores, repairs, upkeep, sweeper });
-        let planner =
-            part!(Planner { ports, uploads, departures, upkeep; failed_repairs, failed_uploads, counts, waiting });
+        let repairs = part!(Repairs { ports, ownership, unverified, locator, uploads, builder, running });
+        let folder_gc = FolderGc::new(&ports, &ownership, &locator, &receipt_counter);
+        let tombstone_gc = TombstoneGc::new(&ports, &ownership, &receipt_counter);
+        let scan = Scan::new(&ports, &ownership, &folder_gc, &receipt_counter);
+        let listing_cache = ListingCache::new(&ports, &ownership, &locator, &tombstone_gc);
+        let calls = part!(SessionCalls { ports, ownership, unverified, locator, restores, repairs, folder_gc });
+        let deletions = part!(Deletions { ports, ownership, locator, calls, folder_gc, tombstone_gc, listing_cache });
+        let operator =
+            part!(Operator { ports, ownership, locator, receipt_counter, restores, repairs, folder_gc, tombstone_gc });
+        let planner = part!(WorkPlanner {
+            ports, uploads, departures, folder_gc; failed_repairs, failed_uploads, counts, waiting
+        });
         part!(Self {
-            ports, ownership, doubts, census, uploads, departures, restores, repairs, upkeep, sweeper, scan, survey, calls, deletions,
-            operator, planner; search_time, failures
+            ports, ownership, unverified, receipt_counter, uploads, departures, restores, repairs, folder_gc,
+            tombstone_gc, scan, listing_cache, calls, deletions, operator, planner; search_time, failures
         })
     }
 
@@ -102,7 +104,8 @@ impl Lifecycle {
         }
     }
 
-    /// Counts the sessions again, for [`Self::pending_sessions`] and [`Self::session_problems`]. Blocks.
+    /// Counts the sessions again, for [`Self::pending_sessions`] and [`Self::session_problems`]. Blocks the calling
+    /// thread.
     pub fn count_sessions(&self) -> u64 {
         self.planner.search().counts.pending
     }
@@ -117,9 +120,9 @@ impl Lifecycle {
         self.planner.counts.lock().upload_lag_ms
     }
 
-    /// Returns the number of deletions and expiries that the archive may not have seen yet. Blocks.
+    /// Returns the number of deletions and expiries that the archive may not have seen yet. Blocks the calling thread.
     pub fn pending_deletions(&self) -> u64 {
-        self.sweeper.pending() + self.upkeep.waiting_expiries()
+        self.tombstone_gc.pending() + self.folder_gc.waiting_expiries()
     }
 
     /// Returns the number of restores, repairs and comparisons that run or wait.
@@ -138,7 +141,7 @@ impl Lifecycle {
             let example = first.map(|error| format!(", for example {error}")).unwrap_or_default();
             problems.push(format!("{unreadable} objects cannot be read: `kvkeep archive fsck` shows why{example}"));
         }
-        problems.extend(self.survey.problem());
+        problems.extend(self.listing_cache.problem());
         problems
     }
 
@@ -148,7 +151,7 @@ impl Lifecycle {
         let damaged = self.operator.damaged(MAX_REPORTED).len();
         let all = [
             (
-                self.census.lost(),
+                self.receipt_counter.lost(),
                 "sessions have lost their newest state in the archive, or have diverged from it",
                 "`kvkeep archive fsck` names them. Put their objects back, or continue without them with `kvkeep archive accept-loss`",
             ),

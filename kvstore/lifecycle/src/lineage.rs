@@ -1,4 +1,8 @@
-//! [`SetAside`]: how a session is related to the copies that it has left behind under former uids.
+//! Records in a session's uid how the session relates to its former copies.
+//!
+//! A repair or a partial restore can give a session a new uid, which leaves the copy under the former uid in its
+//! folder. Any cluster that finds both must know whether the former copy still holds changes of its own. Uids appear in
+//! the names of objects, so the new uid is derived from the former one and from the reason for the change.
 
 use kvkeep_archive::{CopyId, NameHash};
 use kvkeep_core::session::SessionId;
@@ -20,7 +24,8 @@ impl SetAside {
         u32::from_le_bytes([a, b, c, d]).into()
     }
 
-    /// The lower half comes from `random`, because a backup can bring the same uid back several times.
+    /// Returns the uid that follows a former one. Its lower half comes from `random`, because a backup can bring the
+    /// same uid back several times.
     pub fn next_uid(self, uid: u64, random: u64) -> u64 {
         (self.mark(uid) << 32) | u64::from((random as u32).max(1))
     }
@@ -35,9 +40,10 @@ impl SetAside {
 /// session, so its uploads never replace this copy. A repeated restore gives it the same number.
 pub(crate) struct RestoredUids {
     pub whole: u64,
-    /// This one supersedes the copy, which therefore cannot return after its expiry.
+    /// The uid of a shortened session. It supersedes the copy, which therefore cannot return after the session has
+    /// expired.
     pub shorter: u64,
-    /// Release 0.2.0 gave this one to a shorter session.
+    /// The uid that release 0.2.0 gave to a shortened session.
     derived: u64,
 }
 
@@ -51,7 +57,8 @@ impl RestoredUids {
         }
     }
 
-    /// The lower half can differ, because the uid of a deleted session is never used again.
+    /// Returns whether a uid comes from such a restore. Its lower half can differ, because the uid of a deleted session
+    /// is never used again.
     pub fn include(&self, uid: u64) -> bool {
         uid == self.whole || [self.shorter, self.derived].iter().any(|own| own >> 32 == uid >> 32)
     }

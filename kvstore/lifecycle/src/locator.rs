@@ -1,5 +1,8 @@
-//! Finds a session in the cluster or in the archive, so that calls are linearizable although it moves between both.
-//! `kvkeep_core::session` has the rules of the replicated state.
+//! Finds a session in the cluster or in the archive.
+//!
+//! No transaction spans both, so a session can move while a node looks for it, and seem to be in neither. To keep calls
+//! linearizable, a lookup first notes the number of the *last departure* from the cluster. The state machine in
+//! `kvkeep_core::session` refuses a command if its session has moved since, and the lookup is repeated.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,16 +13,16 @@ use kvkeep_core::session::{Session, SessionCommand, SessionName, SessionOutcome}
 use kvkeep_core::{Error, ErrorKind, Result};
 use parking_lot::Mutex;
 
-use crate::decide::hides_a_state;
+use crate::log_records::{OutdatedCopies, Tombstone};
 use crate::ownership::{ArchiveRole, MAX_TAKEOVER, Ownership, not_owner};
 use crate::ports::{Ports, SessionPlace};
-use crate::records::{OutdatedCopies, Tombstone};
+use crate::rules::hides_a_state;
 
 /// How often a session is looked up for one step, if it or others keep moving.
 pub const MAX_LOOKUPS: usize = 8;
 
 /// Where a session is.
-pub(crate) enum Whereabouts {
+pub(crate) enum SessionLocation {
     /// The cluster has its record.
     Here(Arc<Session>),
     /// Only the archive has it.
@@ -37,7 +40,7 @@ pub(crate) struct UsedNames {
     pub alone_since_ms: u64,
 }
 
-/// See the module.
+/// Finds out whether a session is in the cluster, only in the archive, or nowhere.
 pub(crate) struct Locator {
     ports: Ports,
     ownership: Arc<Ownership>,
@@ -88,7 +91,7 @@ impl Locator {
         Ok(empty)
     }
 
-    /// As [`Self::look`], for a client whose session the cluster lacks.
+    /// Reads a folder on behalf of a client whose session is not in the cluster.
     pub async fn look_for_idle(&self, place: &SessionPlace) -> Result<SessionFolder> {
         let alone_since_ms = self.ownership.alone_since_ms();
         let lacks = |used: &&UsedNames| {
@@ -113,14 +116,14 @@ impl Locator {
     }
 
     /// Returns where a session was at a moment during the call, and the last departure before that.
-    pub async fn locate(&self, place: &SessionPlace) -> Result<(Whereabouts, u64)> {
+    pub async fn locate(&self, place: &SessionPlace) -> Result<(SessionLocation, u64)> {
         let log = &self.ports.log;
         let name = &place.name;
         for _ in 0..MAX_LOOKUPS {
             log.barrier().await?;
             let since = log.table().last_departure();
             if let Some(session) = self.ports.stored(name) {
-                return Ok((Whereabouts::Here(session), since));
+                return Ok((SessionLocation::Here(session), since));
             }
             let found = self.look_for_idle(place).await;
             log.barrier().await?;
@@ -138,8 +141,8 @@ impl Locator {
                     || OutdatedCopies::include(&table, name.namespace, copy.last.name.copy.uid, copy.session.changed_ms)
             };
             let archived =
-                copy.filter(|copy| !is_over(copy)).map(|copy| Whereabouts::Archived(Box::new(copy), folder.hold));
-            return Ok((archived.unwrap_or(Whereabouts::Nowhere), since));
+                copy.filter(|copy| !is_over(copy)).map(|copy| SessionLocation::Archived(Box::new(copy), folder.hold));
+            return Ok((archived.unwrap_or(SessionLocation::Nowhere), since));
         }
         Err(keeps_moving(name))
     }
@@ -157,8 +160,8 @@ impl Locator {
                 return Ok(true);
             }
             since = match self.locate(place).await? {
-                (Whereabouts::Archived(copy, _), since) if Some(copy.last.name) == expected => since,
-                (Whereabouts::Nowhere, since) if expected.is_none() => since,
+                (SessionLocation::Archived(copy, _), since) if Some(copy.last.name) == expected => since,
+                (SessionLocation::Nowhere, since) if expected.is_none() => since,
                 _ => return Ok(false),
             };
         }

@@ -1,4 +1,8 @@
-//! Decides which cluster may write to the archive, and compares the node's clock with that of the storage.
+//! Decides which cluster may write to the archive.
+//!
+//! Two clusters that write to one archive would replace and delete each other's copies. Only one is therefore the
+//! *owner*, which holds a lease by rewriting a heartbeat object once in each interval, or *beat*. Another cluster takes
+//! over by creating the heartbeat of the next *term*.
 //!
 //! ```text
 //! another owns it ── no heartbeat for 3 beats ─────────────────────────────────> next term ─────────────> owner
@@ -6,6 +10,9 @@
 //! ```
 //! A cluster recognizes its heartbeat by numbers in its own log. One that continues from a backup therefore takes over like any other.
 //! A lapse is measured on the monotonic clock of the waiting leader, so no wall clock matters.
+//!
+//! A wrong clock must not expire sessions early, so the heartbeat also serves to compare the node's clock with the
+//! storage's.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,8 +23,8 @@ use kvkeep_core::{Error, ErrorKind, Result};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+use crate::log_records::{LogTime, SingleRecord, update};
 use crate::ports::Ports;
-use crate::records::{LogTime, SingleRecord, update};
 
 /// By default, the time between two beats is twice `archive.list_interval_ms`, within these limits. A takeover then fits into a call's deadline.
 const MIN_BEAT: Duration = Duration::from_millis(400);
@@ -42,7 +49,7 @@ const CLOCK_TOLERANCE_MS: u64 = 60_000;
 pub enum ArchiveRole {
     /// Nobody owns it yet, usually because a node has an older release. Uploads and deletions work as in that release.
     Unowned,
-    /// Everything.
+    /// The cluster owns the archive, and may read, write and delete.
     Owner,
     /// It reads, and takes over unless the owner shows signs of life.
     Waiting,
@@ -69,7 +76,7 @@ pub(crate) struct OwnerRecord {
     pub cluster: u64,
     /// When the cluster last took over. A session that has not changed since can have been continued by another one.
     taken_ms: u64,
-    /// Its term before that takeover.
+    /// The cluster's term before its last takeover.
     former_term: u64,
     /// Since this time of the log, the cluster has taken over only from its own later self.
     sole_since_ms: u64,
@@ -126,7 +133,7 @@ struct OwnerWatch {
     has_waited: bool,
     /// The newest heartbeat, and when it was first seen.
     newest: Option<(Heartbeat, Instant)>,
-    /// Since when every read has shown it.
+    /// Since when every read has returned the newest heartbeat.
     silent_since: Option<Instant>,
     /// How often the heartbeat of another owner has changed.
     signs_of_life: u32,
@@ -136,13 +143,13 @@ struct OwnerWatch {
     round_time: Duration,
     /// When this node last advanced the count. `None`: the next beat does.
     counted: Option<Instant>,
-    /// The folders whose tombstones have begun or ended since.
+    /// The folders whose tombstones have begun or ended since this node last advanced the count.
     uncounted: BTreeSet<Scope>,
     /// How far the node's clock was from the storage's at the last new heartbeat, in milliseconds.
     skew_ms: u64,
 }
 
-/// See the module.
+/// Follows the archive's heartbeat, renews or claims the ownership, and tells this node whether it may write.
 pub struct Ownership {
     ports: Ports,
     started: Instant,
@@ -187,7 +194,8 @@ impl Ownership {
         (!record.has_rival && !record.is_taking_over).then_some(record.taken_ms)
     }
 
-    /// Returns whether a session that is in doubt, and has entered the cluster at this time, is from before the last or the next takeover.
+    /// Returns whether an unverified session that entered the cluster at this time precedes the last or the next
+    /// takeover.
     pub(crate) fn precedes_takeover(&self, entered_ms: u64) -> bool {
         let has_waited = self.watch.lock().has_waited;
         has_waited || entered_ms < LogTime::TAKEOVER.get(&self.ports)
@@ -232,7 +240,8 @@ impl Ownership {
         }
     }
 
-    /// As [`Self::check`], before an upload. A backup with a tombstone for its folder would delete it, unless the count reveals that backup.
+    /// Fails unless this node may upload to a folder. A restored backup with a tombstone for that folder would delete
+    /// the upload, unless the heartbeat's count reveals that it is a backup.
     pub(crate) async fn check_upload(&self, folder: Scope) -> Result<()> {
         let is_uncounted =
             || [folder, folder.of_namespace()].iter().any(|folder| self.watch.lock().uncounted.contains(folder));

@@ -1,4 +1,7 @@
-//! What the lifecycle needs from its node. A server and the simulation implement these traits.
+//! The traits through which the lifecycle reaches the raft log, the blocks and the clocks of its node.
+//!
+//! The same code must run in a server and in the deterministic simulation, so it cannot use a server's components
+//! directly. Both implement these traits, which are called *ports*.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -30,7 +33,7 @@ const IDLE_VERSION: u32 = 4;
 pub trait ClusterLog: Send + Sync {
     /// Returns the number of this node.
     fn member(&self) -> MemberId;
-    /// Returns whether it leads the sessions.
+    /// Returns whether this node leads the raft group of the sessions.
     fn leads(&self) -> bool;
     /// Returns whether a node answers.
     fn answers(&self, member: MemberId) -> bool;
@@ -63,7 +66,7 @@ pub trait ClusterLog: Send + Sync {
 pub struct DurableSpace {
     /// The size of the NVMe tier.
     pub capacity: u64,
-    /// It accepts no more.
+    /// The NVMe tier accepts no more durable blocks.
     pub is_full: bool,
     /// The used and the available bytes of each tenant with a quota, and under `None` of all others together.
     pub shares: Vec<(Option<TenantId>, u64, u64)>,
@@ -74,11 +77,11 @@ pub struct DurableSpace {
 pub trait SessionBlocks: Send + Sync {
     /// Returns whether this node has a block.
     fn has(&self, digest: &Digest) -> bool;
-    /// Returns whether it has it durably.
+    /// Returns whether this node stores a block durably.
     fn keeps(&self, digest: &Digest) -> bool;
-    /// Returns its size on this node.
+    /// Returns the size of a block on this node.
     fn bytes(&self, digest: &Digest) -> u64;
-    /// `None`: this node has no NVMe tier.
+    /// Returns the space for durable blocks, or `None` if this node has no NVMe tier.
     fn space(&self) -> Option<DurableSpace>;
     /// Returns the keys of those of these blocks that this node has.
     async fn keys(&self, handle: Handle, digests: &[Digest]) -> Vec<Option<Key>>;
@@ -112,7 +115,7 @@ pub trait SessionBlocks: Send + Sync {
     async fn is_lost(&self, name: &SessionName, session: &Session, digest: Digest) -> Result<bool>;
     /// Removes the blocks of a deleted session from all caches, unless another session has them.
     async fn erase(&self, name: &SessionName, session: &Session) -> Result<()>;
-    /// The same for an idle session with these blocks.
+    /// Removes these blocks of a deleted idle session from all caches, unless another session has them.
     async fn erase_idle(&self, namespace: &NamespaceRecord, uid: u64, digests: &[Digest]) -> Result<()>;
     /// Releases all durable blocks that no session needs.
     async fn collect_garbage(&self) -> Result<()>;
@@ -123,7 +126,7 @@ pub trait SessionBlocks: Send + Sync {
 pub enum LifecycleEvent {
     /// A session has left the cluster.
     Left,
-    /// Only its blocks have.
+    /// The blocks of a session have left the cluster, while its record stays.
     BlocksLeft,
     /// A session or its blocks have returned.
     Returned,
@@ -131,7 +134,7 @@ pub enum LifecycleEvent {
     BlocksDropped,
     /// The regular listing has failed.
     ListingFailed,
-    /// The scheduler has ended a chore, which happens at least twice a second.
+    /// The scheduler has finished a periodic job, which happens at least twice a second.
     Tick,
 }
 

@@ -1,4 +1,7 @@
-//! Gives a session of the cluster what only the archive has.
+//! Repairs a session of the cluster from its archived copy.
+//!
+//! A session can lack what the archive has: a backup has rewound it, a disk was lost, or its blocks have left while it
+//! was idle. A repair builds the right state in an internal session, and swaps that in.
 //!
 //! ```text
 //! behind its copy, or without its blocks     the copy ──> internal session ──> replaces it
@@ -16,30 +19,30 @@ use kvkeep_core::session::{
 };
 use kvkeep_core::{Durability, Error, ErrorKind, Result};
 
-use crate::builder::{SessionBuilder, damaged_copy};
+use crate::block_salvage::BlockSalvage;
 use crate::comparison::Comparison;
 use crate::damage;
-use crate::decide::{Standing, is_ahead, standing, wants_blocks};
-use crate::doubts::{Doubts, VANISHING_MS};
 use crate::lineage::SetAside;
 use crate::locator::{Locator, for_clients, keeps_moving};
+use crate::log_records::{LogTime, LostFolder, SingleRecord as _};
 use crate::ownership::{OwnerRecord, Ownership};
 use crate::ports::{LifecycleEvent, Ports, SessionPlace};
-use crate::records::{LogTime, LostFolder, SingleRecord as _};
-use crate::remains::Remains;
 use crate::restores::after_all_states;
-use crate::running::{Goal, LostEnd, RestoreState, RunningRestore, RunningRestores};
-use crate::text::had_all_appends;
+use crate::rules::{Freshness, freshness, is_ahead, wants_blocks};
+use crate::running_restores::{Goal, LostEnd, RestoreState, RunningRestore, RunningRestores};
+use crate::session_builder::{SessionBuilder, damaged_copy};
+use crate::token_spans::had_all_appends;
+use crate::unverified_sessions::{UnverifiedSessions, VANISHING_MS};
 use crate::uploads::{UploadOf, Uploads};
 
 /// How often a repair begins if its session keeps changing.
 const MAX_ATTEMPTS: usize = 4;
 
-/// See the module.
+/// Starts the comparisons and repairs of sessions that are in the cluster.
 pub(crate) struct Repairs {
     pub ports: Ports,
     pub ownership: Arc<Ownership>,
-    pub doubts: Arc<Doubts>,
+    pub unverified: Arc<UnverifiedSessions>,
     pub locator: Arc<Locator>,
     pub uploads: Arc<Uploads>,
     pub builder: Arc<SessionBuilder>,
@@ -88,15 +91,15 @@ impl Repairs {
         let ports = &self.ports;
         let name = &place.name;
         self.ownership.known().await?;
-        let alone_since_ms = self.doubts.begin().await?;
+        let alone_since_ms = self.unverified.begin().await?;
         let Some(before) = ports.current(name).await? else { return Ok(()) };
         let mut folder = self.locator.look(place.folder, Some(before.uid), urgency).await?;
         let is_same = |now: &Arc<Session>| {
             now.uid == before.uid && (!now.residence.blocks_left || now.revision() == before.revision())
         };
         let session = ports.current(name).await?.filter(is_same).ok_or_else(|| keeps_moving(name))?;
-        let is_in_doubt = self.doubts.include(name, &session);
-        if is_in_doubt && !folder.uids().contains(&session.uid) && self.was_removed(place, &session, urgency).await? {
+        let is_unverified = self.unverified.contains(name, &session);
+        if is_unverified && !folder.uids().contains(&session.uid) && self.was_removed(place, &session, urgency).await? {
             folder.deleted.insert(session.uid);
         }
         // Only the difference of two times on one clock would be reliable, so a session from the future counts as old.
@@ -105,12 +108,12 @@ impl Repairs {
                 && !(ms..ports.host.steady_ms() + ports.config().grace_ms())
                     .contains(&session.changed_ms.max(session.residence.returned_ms))
         };
-        let may_be_continued = is_in_doubt && alone_since_ms.is_none_or(is_older);
+        let may_be_continued = is_unverified && alone_since_ms.is_none_or(is_older);
         let repair = Repair { ports, builder: &self.builder, place, session: &session, folder: &folder, goal, state };
         let is_replaced = match Box::pin(repair.catch_up(&self.ownership, may_be_continued)).await {
             Ok(is_replaced) => is_replaced,
             Err(error) => {
-                self.doubts.add(name, session.revision());
+                self.unverified.add(name, session.revision());
                 if error.kind() == ErrorKind::Corrupt {
                     LostFolder::set(ports, place.folder, true).await?;
                 }
@@ -119,7 +122,7 @@ impl Repairs {
         };
         LostFolder::set(ports, place.folder, false).await?;
         if alone_since_ms.is_some() || folder.uids().is_empty() {
-            self.doubts.end(name, alone_since_ms);
+            self.unverified.mark_verified(name, alone_since_ms);
         }
         if is_replaced || goal == Goal::Current {
             return Ok(());
@@ -127,7 +130,7 @@ impl Repairs {
         let is_damaged = damage::is_damaged(ports, place, &session).await;
         match session.residence.blocks_left {
             true if is_damaged || goal >= Goal::Blocks => Box::pin(repair.take_blocks()).await,
-            false if is_damaged => Box::pin(repair.mend(&self.locator)).await,
+            false if is_damaged => Box::pin(repair.repair_damage(&self.locator)).await,
             _ => Ok(()),
         }
     }
@@ -171,16 +174,16 @@ impl Repair<'_> {
     /// Makes sure that the archive has no later state. Returns whether that has replaced the session.
     async fn catch_up(self, ownership: &Ownership, may_be_continued: bool) -> Result<bool> {
         let Self { ports, place, session, goal, .. } = self;
-        let copy = match standing(session, self.folder, may_be_continued) {
-            Ok(Standing::Continues) => return Ok(false),
-            Ok(Standing::Deleted) => return self.vanish().await.map(|()| true),
-            Ok(Standing::Behind(copy)) => copy,
-            Ok(Standing::Unproven(copy))
+        let copy = match freshness(session, self.folder, may_be_continued) {
+            Ok(Freshness::Continues) => return Ok(false),
+            Ok(Freshness::Deleted) => return self.vanish().await.map(|()| true),
+            Ok(Freshness::Behind(copy)) => copy,
+            Ok(Freshness::Unproven(copy))
                 if is_ahead(&copy, session) && ownership.is_sole_owner_since(session.changed_ms) =>
             {
                 copy
             }
-            Ok(Standing::Unproven(copy)) => {
+            Ok(Freshness::Unproven(copy)) => {
                 let found = self.compare(Some(&copy), false).await?;
                 let is_later = is_ahead(&copy, session);
                 // The end of a damaged session cannot be compared, and its repair reports that.
@@ -359,19 +362,19 @@ impl Repair<'_> {
             None => Comparison::without_copy(ports, &place.namespace, session).await?,
         };
         if let Some(block) = session.token_blocks.iter().find(|b| b.first + u64::from(b.count) > found.token_count()) {
-            Remains { ports, place, session }.confirm_loss(block.digest).await?;
+            BlockSalvage { ports, place, session }.confirm_loss(block.digest).await?;
         }
         Ok(found)
     }
 
     /// Replaces a damaged session by what remains of it in the cluster and in the archive.
-    async fn mend(self, locator: &Locator) -> Result<()> {
+    async fn repair_damage(self, locator: &Locator) -> Result<()> {
         let Self { ports, builder, place, session, .. } = self;
         let own = self.own_copy()?;
-        let remains = Remains { ports, place, session };
+        let salvage = BlockSalvage { ports, place, session };
         let is_own = own.is_some();
         let copy = match own.or_else(|| self.folder.objects.newest_copy(place.folder)) {
-            None => remains.copy_of_parent(locator).await?,
+            None => salvage.copy_of_parent(locator).await?,
             copy => copy,
         };
         let copy = copy.as_ref();
@@ -395,7 +398,7 @@ impl Repair<'_> {
         }
         damage::check_replaceable(ports)?;
         let _turn = builder.turn().await;
-        let blocks = remains.blocks(found).await?;
+        let blocks = salvage.blocks(found).await?;
         let is_durable = session.durability == Durability::Durable;
         let lost = self.allow_loss(found, blocks, tokens)?;
         // A cached session also names evicted blocks, which no append would accept.
@@ -403,7 +406,7 @@ impl Repair<'_> {
             .then(|| (place.name.id.clone(), SessionCut { blocks: Some(blocks), tokens: 0 }));
         let finish = |unfinished: SessionName| async move {
             if is_durable {
-                remains.append_blocks(&unfinished, copy, found, blocks, &self.state.blocks).await?;
+                salvage.append_blocks(&unfinished, copy, found, blocks, &self.state.blocks).await?;
             }
             builder.append_tokens(&place.namespace, &unfinished, blocks, found.tokens.clone()).await?;
             let copy_has_more = is_own && lost != LostEnd::default() && !(found.continues_copy && has_all_blocks);

@@ -1,4 +1,8 @@
-//! Creates a session that the cluster lacks from its archived copy, for a call that names it or for an operator.
+//! Restores a session that only the archive has.
+//!
+//! A client can continue a session long after it has left the cluster, or after the cluster was rebuilt. The first call
+//! that names the session restores it, which is called its *return*. An operator can also restore a copy explicitly,
+//! even under another id.
 //!
 //! A return takes three steps: the listings of its folder and its receipt, the heads of its objects (up to 256 at once), and
 //! its token ids. A deletion needs only the first two.
@@ -10,13 +14,13 @@ use kvkeep_core::catalogue::NamespaceRecord;
 use kvkeep_core::session::{Residence, Session, SessionCommand, SessionId, SessionName};
 use kvkeep_core::{Durability, Error, ErrorKind, Result};
 
-use crate::builder::{SessionBuilder, damaged_copy, deleted};
 use crate::lineage::RestoredUids;
-use crate::locator::{Locator, Whereabouts, for_clients, keeps_moving};
+use crate::locator::{Locator, SessionLocation, for_clients, keeps_moving};
+use crate::log_records::LostFolder;
 use crate::ownership::{MAX_TAKEOVER, Ownership};
 use crate::ports::{LifecycleEvent, Ports, SessionPlace};
-use crate::records::LostFolder;
-use crate::running::{Goal, RestoreState, RunningRestore, RunningRestores};
+use crate::running_restores::{Goal, RestoreState, RunningRestore, RunningRestores};
+use crate::session_builder::{SessionBuilder, damaged_copy, deleted};
 
 /// A copy that was chosen for a session.
 pub(crate) struct ChosenCopy {
@@ -24,13 +28,13 @@ pub(crate) struct ChosenCopy {
     pub hold: FolderHold,
     /// What the archive had under the name of the session, and the last departure before that.
     pub expected: (Option<ObjectName>, u64),
-    /// [`Ownership::alone_since_ms`] before that.
+    /// The value of [`Ownership::alone_since_ms`] before the archive was read.
     pub alone_since_ms: Option<u64>,
     /// It is not the newest state, so the session gets this time of its last change, which makes it the newest one.
     pub changed_ms: Option<u64>,
 }
 
-/// See the module.
+/// Starts the restores of sessions that only the archive has.
 pub struct Restores {
     pub(crate) ports: Ports,
     pub(crate) ownership: Arc<Ownership>,
@@ -109,9 +113,9 @@ impl Restores {
         }
         if !is_own {
             since = match self.locator.locate(place).await? {
-                (Whereabouts::Nowhere, since) => since,
-                (Whereabouts::Here(session), _) => return check_uid(session.uid).map(drop),
-                (Whereabouts::Archived(idle, _), _) => return check_uid(idle.last.name.copy.uid).map(drop),
+                (SessionLocation::Nowhere, since) => since,
+                (SessionLocation::Here(session), _) => return check_uid(session.uid).map(drop),
+                (SessionLocation::Archived(idle, _), _) => return check_uid(idle.last.name.copy.uid).map(drop),
             };
         }
         let folder = self.locator.look(id.scope(), None, Urgency::Client).await?;
@@ -178,8 +182,9 @@ impl Restores {
                 ..Residence::default()
             };
             let rename = |since| {
-                let (name, id, properties) = (unfinished.clone(), name.id.clone(), Box::new(restored.clone()));
-                let command = Box::new(SessionCommand::Rename { name, id, uid, properties });
+                let id = name.id.clone();
+                let properties = Box::new(restored.clone());
+                let command = Box::new(SessionCommand::Rename { name: unfinished.clone(), id, uid, properties });
                 let residence = Some(residence.clone());
                 if has_idle_commands { SessionCommand::Enter { since, command, residence } } else { *command }
             };

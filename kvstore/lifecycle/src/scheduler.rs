@@ -1,4 +1,8 @@
-//! The one background task. It runs the steps of sessions in their lanes, and each chore again after its pause.
+//! The single task that drives all background work of the lifecycle.
+//!
+//! Requests to object storage can be slow or fail, and one kind of work must not stall the others. The scheduler runs
+//! the steps from [`crate::work_queues`] concurrently, and repeats each periodic job, such as the heartbeat, after its own
+//! pause.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::panic::AssertUnwindSafe;
@@ -15,10 +19,10 @@ use kvkeep_core::{Error, ErrorKind, Result};
 use crate::branches;
 use crate::departures::SEARCH_PAUSES;
 use crate::lifecycle::Lifecycle;
-use crate::plan::Lane;
 use crate::ports::LifecycleEvent;
-use crate::running::Goal;
+use crate::running_restores::Goal;
 use crate::uploads::UploadOf;
+use crate::work_queues::Lane;
 
 /// Longest pause of work that usually looks only at memory.
 const TICK: Duration = Duration::from_millis(500);
@@ -32,7 +36,7 @@ type Lanes = BTreeMap<Lane, VecDeque<SessionName>>;
 
 /// Work that belongs to no single session.
 #[derive(Clone, Copy)]
-enum Chore {
+enum PeriodicJob {
     Plan,
     Heartbeat,
     List,
@@ -47,40 +51,40 @@ enum Chore {
 }
 
 enum JobEnd {
-    Chore(Chore, Result<Option<Lanes>>),
+    PeriodicJob(PeriodicJob, Result<Option<Lanes>>),
     /// With an error if the archive seems unreachable.
     Step(Lane, SessionName, Result<()>),
 }
 
-/// See the module.
+/// Runs all background work of the lifecycle on one node.
 pub struct Scheduler {
-    /// What it runs.
+    /// The components whose work is scheduled.
     pub lifecycle: Arc<Lifecycle>,
-    /// The part of the node.
+    /// The upload of prefixes, which the node supplies.
     pub store_prefixes: StorePrefixes,
 }
 
 impl Scheduler {
     /// Runs until it is dropped, which can happen at any await.
     pub async fn run(self) {
-        use Chore::*;
+        use PeriodicJob::*;
         let lifecycle = &self.lifecycle;
         let config = self.lifecycle.ports.config();
         if let Err(error) = lifecycle.restores.builder.drop_unfinished().await {
             tracing::debug!(%error, "an unfinished restore stays until it expires");
         }
-        let chores = [Heartbeat, List, Plan, Index, Sweep, Visit, Reminders, Scan, Release, FreeSpace, Prefixes];
+        let periodic_jobs = [Heartbeat, List, Plan, Index, Sweep, Visit, Reminders, Scan, Release, FreeSpace, Prefixes];
         let mut jobs: FuturesUnordered<_> =
-            chores.into_iter().map(|chore| self.chore_after(chore, Duration::ZERO)).collect();
+            periodic_jobs.into_iter().map(|job| self.job_after(job, Duration::ZERO)).collect();
         let mut lanes = Lanes::new();
         let mut running = BTreeMap::<Lane, BTreeSet<SessionName>>::new();
         while let Some(end) = jobs.next().await {
             match end {
-                JobEnd::Chore(chore, result) => {
+                JobEnd::PeriodicJob(job, result) => {
                     lifecycle.ports.host.notice(LifecycleEvent::Tick);
-                    let (work, pause) = self.describe(chore);
+                    let (work, pause) = self.describe(job);
                     let retry_pause = MAX_RETRY_PAUSE.min(config.list_interval());
-                    jobs.push(self.chore_after(chore, if result.is_ok() { pause } else { retry_pause }));
+                    jobs.push(self.job_after(job, if result.is_ok() { pause } else { retry_pause }));
                     lifecycle.report(work, result.map(|new| new.into_iter().for_each(|new| lanes = new)));
                 }
                 JobEnd::Step(lane, name, result) => {
@@ -103,52 +107,53 @@ impl Scheduler {
         }
     }
 
-    /// Returns what the archive cannot do while a chore fails, and the pause after a success.
-    fn describe(&self, chore: Chore) -> (&'static str, Duration) {
-        let Lifecycle { ports, ownership, survey, .. } = &*self.lifecycle;
+    /// Returns what the archive cannot do while a job fails, and the pause after a success.
+    fn describe(&self, job: PeriodicJob) -> (&'static str, Duration) {
+        let Lifecycle { ports, ownership, listing_cache, .. } = &*self.lifecycle;
         let interval = ports.config().list_interval();
         let tick = TICK.min(ports.config().list_interval());
-        let of_owner = if ownership.is_owner() && survey.has_listed() { interval } else { tick };
-        match chore {
-            Chore::Plan => ("follow the cluster", tick),
-            Chore::Heartbeat => ("confirm its owner", ownership.beat()),
-            Chore::List => ("list its objects", interval),
-            Chore::Index => ("index its blocks", Duration::ZERO),
-            Chore::Sweep => ("delete objects", tick),
-            Chore::Visit => ("delete orphans", tick),
-            Chore::Reminders => ("delete expired sessions", of_owner),
-            Chore::Scan => ("be scanned", of_owner),
-            Chore::Release => ("take over idle sessions", tick),
-            Chore::FreeSpace => ("free NVMe", tick),
-            Chore::Prefixes => ("store prefixes", tick),
+        let of_owner = if ownership.is_owner() && listing_cache.has_listed() { interval } else { tick };
+        match job {
+            PeriodicJob::Plan => ("follow the cluster", tick),
+            PeriodicJob::Heartbeat => ("confirm its owner", ownership.beat()),
+            PeriodicJob::List => ("list its objects", interval),
+            PeriodicJob::Index => ("index its blocks", Duration::ZERO),
+            PeriodicJob::Sweep => ("delete objects", tick),
+            PeriodicJob::Visit => ("delete orphans", tick),
+            PeriodicJob::Reminders => ("delete expired sessions", of_owner),
+            PeriodicJob::Scan => ("be scanned", of_owner),
+            PeriodicJob::Release => ("take over idle sessions", tick),
+            PeriodicJob::FreeSpace => ("free NVMe", tick),
+            PeriodicJob::Prefixes => ("store prefixes", tick),
         }
     }
 
-    fn chore_after(&self, chore: Chore, pause: Duration) -> BoxFuture<'_, JobEnd> {
-        let Lifecycle { ports, ownership, survey, sweeper, upkeep, scan, departures, .. } = &*self.lifecycle;
+    fn job_after(&self, job: PeriodicJob, pause: Duration) -> BoxFuture<'_, JobEnd> {
+        let Lifecycle { ports, ownership, listing_cache, tombstone_gc, folder_gc, scan, departures, .. } =
+            &*self.lifecycle;
         let work = async move {
-            let done = match chore {
-                Chore::Plan => return self.plan().boxed().await.map(Some),
-                Chore::Heartbeat => {
+            let done = match job {
+                PeriodicJob::Plan => return self.plan().boxed().await.map(Some),
+                PeriodicJob::Heartbeat => {
                     ports.check_idle_mark().then(|marked| ownership.round().map(|owned| marked.and(owned))).boxed()
                 }
-                Chore::List => survey.round().boxed(),
-                Chore::Index => {
+                PeriodicJob::List => listing_cache.round().boxed(),
+                PeriodicJob::Index => {
                     ports.archive.needs_indexing.notified().then(|()| ports.archive.index_blocks(None)).boxed()
                 }
-                Chore::Sweep => sweeper.round().boxed(),
-                Chore::Visit => upkeep.visit_waiting().boxed(),
-                Chore::Reminders => upkeep.follow_reminders().boxed(),
+                PeriodicJob::Sweep => tombstone_gc.round().boxed(),
+                PeriodicJob::Visit => folder_gc.visit_waiting().boxed(),
+                PeriodicJob::Reminders => folder_gc.follow_reminders().boxed(),
                 // The listing shows whether this node has the master key of the archive.
-                _ if !survey.has_listed() => return Ok(None),
-                Chore::Scan => scan.round().boxed(),
-                Chore::Release => Arc::clone(departures).release_idle().boxed(),
-                Chore::FreeSpace => Arc::clone(departures).keep_space().boxed(),
-                Chore::Prefixes => (self.store_prefixes)(),
+                _ if !listing_cache.has_listed() => return Ok(None),
+                PeriodicJob::Scan => scan.round().boxed(),
+                PeriodicJob::Release => Arc::clone(departures).release_idle().boxed(),
+                PeriodicJob::FreeSpace => Arc::clone(departures).keep_space().boxed(),
+                PeriodicJob::Prefixes => (self.store_prefixes)(),
             };
             done.await.map(|()| None)
         };
-        let pause = if matches!(chore, Chore::Plan) {
+        let pause = if matches!(job, PeriodicJob::Plan) {
             pause.max(*self.lifecycle.search_time.lock() * SEARCH_PAUSES)
         } else {
             pause
@@ -157,29 +162,29 @@ impl Scheduler {
             .runtime()
             .sleep(pause)
             .then(|()| caught(work.boxed()))
-            .map(move |result| JobEnd::Chore(chore, result))
+            .map(move |result| JobEnd::PeriodicJob(job, result))
             .boxed()
     }
 
     async fn plan(&self) -> Result<Lanes> {
         let lifecycle = &self.lifecycle;
         let Lifecycle { ports, planner, .. } = &*self.lifecycle;
-        lifecycle.sweeper.follow_cluster().await?;
+        lifecycle.tombstone_gc.follow_cluster().await?;
         lifecycle.report("read its objects", ports.archive.check_unlocked(None));
         lifecycle.report("repair sessions", planner.failed_repairs.result(ports));
         lifecycle.report("store sessions", planner.failed_uploads.result(ports));
         // The cluster's status says so if it has no majority.
-        let is_alone = lifecycle.doubts.begin().await.is_ok_and(|alone_since_ms| alone_since_ms.is_some());
+        let is_alone = lifecycle.unverified.begin().await.is_ok_and(|alone_since_ms| alone_since_ms.is_some());
         let searcher = Arc::clone(lifecycle);
         let began = ports.runtime().now();
         let search = move || {
-            searcher.survey.forget_idle();
-            searcher.doubts.forget_ended();
+            searcher.listing_cache.forget_idle();
+            searcher.unverified.forget_ended();
             searcher.planner.search()
         };
         let plan = ports.runtime().blocking(search).await?;
         *lifecycle.search_time.lock() = ports.runtime().since(began);
-        if !is_alone || !lifecycle.survey.has_listed() {
+        if !is_alone || !lifecycle.listing_cache.has_listed() {
             return Ok(Lanes::new());
         }
         ports.observe(plan.archived).await.map(|()| plan.lanes)
@@ -187,7 +192,8 @@ impl Scheduler {
 
     async fn step(&self, lane: Lane, name: SessionName) -> Result<()> {
         let Lifecycle { ports, repairs, uploads, deletions, planner, .. } = &*self.lifecycle;
-        let (Ok(place), Some(session)) = (ports.place(&name), ports.stored(&name)) else { return Ok(()) };
+        let Ok(place) = ports.place(&name) else { return Ok(()) };
+        let Some(session) = ports.stored(&name) else { return Ok(()) };
         let work = async {
             match lane {
                 Lane::Compare => repairs.begin(&place, session.uid, Goal::Current, Urgency::Background)?.end().await,

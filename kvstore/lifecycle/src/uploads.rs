@@ -1,5 +1,7 @@
-//! Uploads sessions and prefixes. A session and its branches have an order, so that the archive never loses a conversation that moves
-//! between them:
+//! Uploads sessions and prefixes to the archive.
+//!
+//! An edit can move a conversation from a session to one of its branches, or back. If the two were uploaded
+//! independently, there could be a moment at which neither copy contains it. Their uploads are therefore ordered:
 //!
 //! ```text
 //! session ──> branch   the branch is uploaded before the copy of the session is replaced
@@ -13,12 +15,12 @@ use kvkeep_core::catalogue::NamespaceRecord;
 use kvkeep_core::session::{Session, SessionName};
 use kvkeep_core::{Digest, Durability, Error, ErrorKind, Result};
 
-use crate::decide::{self, ActiveSession, SessionStep};
-use crate::doubts::Doubts;
+use crate::copy_writer::CopyWriter;
 use crate::ownership::Ownership;
 use crate::ports::{Ports, SessionPlace};
-use crate::writer::CopyWriter;
-use crate::{branches, damage, text};
+use crate::rules::{self, ActiveSession, SessionStep};
+use crate::unverified_sessions::UnverifiedSessions;
+use crate::{branches, damage, token_spans};
 
 /// How often one upload looks for new branches. If clients keep making them, the session waits for the next round.
 const MAX_SEARCHES: usize = 3;
@@ -28,22 +30,22 @@ const MAX_SEARCHES: usize = 3;
 pub(crate) enum UploadOf {
     /// The properties and the new token ids.
     Tokens,
-    /// Also the new blocks, if the settings ask for them.
+    /// The properties, the new token ids and, if the settings ask for them, the new blocks.
     Changes,
-    /// The same, even if the archive seems to have this state.
+    /// Everything that the settings ask for, even if the archive seems to have this state already.
     State,
 }
 
-/// See the module.
+/// Uploads what the archive lacks of a session or a prefix.
 pub struct Uploads {
     ports: Ports,
     ownership: Arc<Ownership>,
-    doubts: Arc<Doubts>,
+    unverified: Arc<UnverifiedSessions>,
 }
 
 impl Uploads {
-    pub(crate) fn new(ports: &Ports, ownership: &Arc<Ownership>, doubts: &Arc<Doubts>) -> Arc<Self> {
-        Arc::new(Self { ports: ports.clone(), ownership: Arc::clone(ownership), doubts: Arc::clone(doubts) })
+    pub(crate) fn new(ports: &Ports, ownership: &Arc<Ownership>, unverified: &Arc<UnverifiedSessions>) -> Arc<Self> {
+        Arc::new(Self { ports: ports.clone(), ownership: Arc::clone(ownership), unverified: Arc::clone(unverified) })
     }
 
     /// Returns whether the archive should have the blocks of a session. Those of old weights are useless.
@@ -51,7 +53,7 @@ impl Uploads {
         session.blocks() > 0
             && !session.residence.blocks_left
             && session.handle(namespace.id) == namespace.handle()
-            && decide::wants_blocks(self.ports.config(), session, namespace.layout.tokens_per_block)
+            && rules::wants_blocks(self.ports.config(), session, namespace.layout.tokens_per_block)
     }
 
     /// Returns the next step for a session, and its copy, as far as the inventory knows.
@@ -59,11 +61,11 @@ impl Uploads {
         let active = ActiveSession {
             session,
             id: place.folder.copy(session.uid),
-            is_in_doubt: self.doubts.include(&place.name, session),
+            is_unverified: self.unverified.contains(&place.name, session),
             wants_blocks: self.wants_blocks(&place.namespace, session),
             dropped_ms: self.ports.current_blocks(&place.namespace).dropped_ms,
         };
-        decide::next_step(&active, &self.ports.archive.inventory())
+        rules::next_step(&active, &self.ports.archive.inventory())
     }
 
     fn copy_of(&self, place: &SessionPlace, session: &Session) -> Option<SessionCopy> {
@@ -168,7 +170,7 @@ impl Uploads {
         let (mut archived, mut previous) = archive.archived_blocks(writer.id, &current, &digests).await?;
         // A copy that had all blocks is replaced only by another such one.
         let had_all = copy.as_ref().is_some_and(|copy| copy.session.is_state_of(session) && !copy.session.omits_blocks);
-        let is_wanted = decide::wants_blocks(&archive.config, session, namespace.layout.tokens_per_block)
+        let is_wanted = rules::wants_blocks(&archive.config, session, namespace.layout.tokens_per_block)
             && !(session.residence.blocks_left && copy.as_ref().is_some_and(|copy| copy.session.omits_blocks));
         let with_blocks = is_wanted && (what != UploadOf::Tokens || had_all || archived as usize == digests.len());
         if with_blocks && let Some(first) = writer.first_to_repeat(&digests, archived, previous).await? {
@@ -182,8 +184,8 @@ impl Uploads {
                 && (object.blocks == 0 || (is_linked && object.description.first_block < archived))
         };
         let kept: Vec<_> = copy.iter().flat_map(|copy| &copy.text).take_while(stays).cloned().collect();
-        let mut span = text::continuation(&**blocks, session, &kept).await?;
-        let mut tokens = text::fill(&**blocks, session, &mut span).await?;
+        let mut span = token_spans::continuation(&**blocks, session, &kept).await?;
+        let mut tokens = token_spans::fill(&**blocks, session, &mut span).await?;
         let wanted = if with_blocks { &digests[..] } else { &digests[..archived as usize] };
         let is_durable = session.declared_durability() == Durability::Durable;
         let mut upload = writer.begin(&digests[..archived as usize], previous).await?;
@@ -197,7 +199,7 @@ impl Uploads {
             upload.add_tokens(span, tokens).await?;
             span =
                 TextSpan { first, previous: Some(writer.write(&mut upload).await?.to_string()), ..TextSpan::default() };
-            tokens = text::fill(&**blocks, session, &mut span).await?;
+            tokens = token_spans::fill(&**blocks, session, &mut span).await?;
         }
         upload.add_tokens(span, tokens).await?;
         let state = ArchivedSession::of(&name.id, session);

@@ -302,8 +302,8 @@ async fn play(cluster: Arc<Cluster>, clients: Arc<Clients>) -> Option<String> {
                 return Some(format!("session {} cannot return with its blocks: {error}", name.id));
             }
         }
-        if lifecycle.census.lost() > 0 {
-            return Some(format!("a loss is reported: {:?}", lifecycle.census.lost_folders()));
+        if lifecycle.receipt_counter.lost() > 0 {
+            return Some(format!("a loss is reported: {:?}", lifecycle.receipt_counter.lost_folders()));
         }
     }
     clients.history.lock().broken()

@@ -39,15 +39,15 @@ pub trait SimMachine: Send + Sync {
     fn clock_error_ms(&self) -> i64;
     /// Its only namespace.
     fn namespace(&self) -> Arc<NamespaceRecord>;
-    /// As [`ClusterLog::leads`].
+    /// Returns whether this node leads the raft group of the sessions.
     fn leads(&self) -> bool;
-    /// As [`ClusterLog::answers`].
+    /// Returns whether a node answers.
     fn answers(&self, member: MemberId) -> bool;
-    /// As [`ClusterLog::table`].
+    /// Returns the sessions in the state of this node.
     fn table(&self) -> RwLockReadGuard<'_, SessionTable>;
-    /// As [`ClusterLog::barrier`].
+    /// Waits until this node has applied all acknowledged changes.
     async fn catch_up(&self) -> Result<()>;
-    /// As [`ClusterLog::change`].
+    /// Commits a change of the sessions.
     async fn commit(&self, command: SessionCommand) -> Result<SessionOutcome>;
     /// Whether it has a block, and whether durably.
     fn holds(&self, digest: &Digest) -> Option<bool>;
@@ -396,7 +396,7 @@ impl NodeHost for SimPorts {
         self.unix_ms()
     }
 
-    /// As after the ten minutes in which a server doubts a new time.
+    /// Trusts the clock at once, whereas a server waits ten minutes before it trusts a new time.
     fn trusted_ms(&self) -> u64 {
         self.unix_ms()
     }

@@ -73,9 +73,9 @@ impl ArchiveApi {
             let of_sessions = tier.session_problems().into_iter().map(|p| format!("{}: {}", p.problem, p.next_step));
             v1::ArchiveStatusReply {
                 url: archive.config.url.clone().unwrap_or_default(),
-                listed: lifecycle.survey.has_listed(),
+                listed: lifecycle.listing_cache.has_listed(),
                 ownership: role.into(),
-                lost_sessions: lifecycle.census.lost(),
+                lost_sessions: lifecycle.receipt_counter.lost(),
                 problems: lifecycle.problems().into_iter().chain(of_sessions).collect(),
                 sessions: totals.sessions,
                 active_sessions: group.usage().0 as u64,

@@ -1,4 +1,7 @@
-//! `archive fsck`. Its pages first compare the objects with each other, and then verify their bytes.
+//! The server's side of `kvkeep archive fsck`.
+//!
+//! An archive can be too large to check within one call, so the check proceeds in pages. These first compare the
+//! objects with each other, and then verify their bytes.
 
 use kvkeep_archive::{ArchivePage, ObjectName, Scope, Urgency};
 use kvkeep_core::{ErrorKind, Result};
@@ -29,12 +32,12 @@ impl ArchiveApi {
             return verify_objects(tier, after, until).await;
         }
         let after = page_token(&request.page_token)?;
-        let census = &tier.lifecycle.census;
+        let receipt_counter = &tier.lifecycle.receipt_counter;
         let page = continued(until, tier.read_page(None, after, PAGE_OBJECTS, until)).await?;
         let lost = continued(until, tier.lifecycle.scan.find_lost(&page, after)).await?;
         let is_last = page.next.is_none();
         if is_last {
-            continued(until, census.count()).await?;
+            continued(until, receipt_counter.count()).await?;
         }
         self.sessions.group.consensus().barrier().await?;
         let mut reply = self.walk_archive(move |_, tier| check_page(tier, &page, request.verify)).await?;
@@ -43,7 +46,7 @@ impl ArchiveApi {
                 add_damage(&mut reply, &folder, why);
             }
         }
-        if let (true, vanished @ 1..) = (is_last, census.vanished()) {
+        if let (true, vanished @ 1..) = (is_last, receipt_counter.vanished()) {
             reply.damaged += vanished;
             add_problem(
                 &mut reply,
@@ -98,10 +101,11 @@ async fn verify_objects(tier: &ArchiveTier, after: &str, until: Instant) -> Resu
     })
 }
 
-/// Finds unreadable, missing and orphaned objects. `will_verify`: later pages report the damaged ones. Blocks.
+/// Finds unreadable, missing and orphaned objects. `will_verify`: later pages report the damaged ones. Blocks the
+/// calling thread.
 fn check_page(tier: &ArchiveTier, page: &ArchivePage, will_verify: bool) -> v1::CheckArchiveReply {
     let unneeded = |for_ms| {
-        page.folders.iter().flat_map(|folder| tier.lifecycle.upkeep.unneeded(*folder, for_ms)).collect::<Vec<_>>()
+        page.folders.iter().flat_map(|folder| tier.lifecycle.folder_gc.unneeded(*folder, for_ms)).collect::<Vec<_>>()
     };
     // The leader has had much time to delete these, unless it must scan the archive.
     let orphans = if tier.lifecycle.scan.progress().is_none() && tier.lifecycle.ownership.is_owner() {

@@ -42,7 +42,7 @@ impl InspectApi {
             "kvkeep_archive_upload_lag_seconds" => archive(|tier| tier.lifecycle.upload_lag_ms() / 1000),
             /// Problems of the archive. `kvkeep archive status` describes them.
             "kvkeep_archive_problems" =>
-                archive(|tier| tier.lifecycle.problems().len() as u64 + tier.lifecycle.census.lost().min(1)),
+                archive(|tier| tier.lifecycle.problems().len() as u64 + tier.lifecycle.receipt_counter.lost().min(1)),
             /// Objects that are being loaded from the archive, or wait for it (archive.max_reads).
             "kvkeep_archive_loads" => archive(|tier| tier.loads.count()),
             /// Sessions that are being restored from the archive, or wait for it.

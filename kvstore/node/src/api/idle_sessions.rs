@@ -1,4 +1,7 @@
-//! What requests do about idle sessions: they bring back those that they name, and list the others from the archive.
+//! Serves requests for sessions that have left the cluster for the archive.
+//!
+//! Clients should not have to know where a session is. A request that names an idle session brings it back, and a
+//! listing reads the idle ones from the archive.
 
 use std::future::Future;
 use std::sync::Arc;

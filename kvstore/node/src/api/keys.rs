@@ -72,7 +72,7 @@ impl CatalogueApi {
             let advice =
                 "the namespaces of the cluster are removed. Repeat the command for those that only the archive has";
             let until = self.config.limits.end_of_wait(call, request.wait_ms);
-            let sampling = continued(until, tier.lifecycle.survey.sample_namespaces());
+            let sampling = continued(until, tier.lifecycle.listing_cache.sample_namespaces());
             let mut pages = sampling.await.map_err(|error| error.with("next_step", advice))?;
             tier.lifecycle.ownership.wait(until.into_std()).await?;
             tier.lifecycle

@@ -396,7 +396,7 @@ impl Api {
     pub async fn remove(&self, call: &ApiCall, request: v1::RemoveRequest) -> Result<v1::RemoveReply> {
         let batch = self.batch(call, request.handle, &request.keys)?;
         if let Some(tier) = &self.archive {
-            tier.lifecycle.sweeper.remove_prefixes(batch.handle, &batch.digests);
+            tier.lifecycle.tombstone_gc.remove_prefixes(batch.handle, &batch.digests);
         }
         let (removed, absent) = self.sessions.replicas.remove_blocks(&batch.digests).await;
         let unreachable_nodes = match &self.cluster {

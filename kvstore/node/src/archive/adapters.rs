@@ -1,4 +1,7 @@
-//! The ports of [`kvkeep_lifecycle`] on a real node.
+//! Connects [`kvkeep_lifecycle`] to a real node.
+//!
+//! That crate reaches the raft log, the blocks and the clocks only through traits, so that the simulation can replace
+//! them. This module implements those traits for a server.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -30,7 +33,7 @@ use crate::sessions::{AppendRequest, Sessions};
 use crate::tasks::cut_short;
 use crate::telemetry::counters::NodeCounters;
 
-/// See the module.
+/// Implements the lifecycle's traits with the components of a server.
 pub(super) struct NodePorts {
     pub blocks: Arc<BlockStore>,
     pub catalogue: Arc<Registry>,

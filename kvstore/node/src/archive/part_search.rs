@@ -1,4 +1,7 @@
-//! Where to look for a window or a state. Several objects can have its block, and the index does not say with which parts.
+//! Chooses the archived objects in which to look for a sliding window or a recurrent state.
+//!
+//! Engines store these parts only for some blocks. Several objects can contain the same block, and the index does not
+//! say with which parts, so a read may have to try more than one.
 
 use std::cmp::Reverse;
 

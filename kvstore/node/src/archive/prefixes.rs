@@ -1,4 +1,6 @@
-//! Chooses the valuable prefixes that this node will evict soon, for the archive.
+//! Archives valuable prefixes before this node evicts them.
+//!
+//! A prefix that belongs to no session would otherwise have to be computed again after its eviction.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -16,7 +18,7 @@ const MAX_VICTIMS_AGE: Duration = Duration::from_secs(5);
 /// A prefix that takes more than this part of the tier is not archived, because its lease would hold up the eviction.
 const MAX_PREFIX_SHARE: u64 = 4;
 
-/// See the module.
+/// Chooses valuable prefixes that are close to eviction, and uploads them.
 pub(super) struct PrefixUploads {
     pub lifecycle: Arc<Lifecycle>,
     pub blocks: Arc<BlockStore>,

@@ -75,7 +75,8 @@ impl Removals {
         self.delete_unchecked(&namespace, name).await
     }
 
-    /// As [`Self::delete_session`], whatever its copy, and also in the namespaces of its tenant that only the archive has.
+    /// Deletes a session whatever the state of its copy, also in those namespaces of its tenant that only the archive
+    /// has.
     pub(crate) async fn erase_session(&self, caller: Caller, name: &SessionName) -> Result<bool> {
         let namespace = self.blocks.views.get(caller.tenant, name.namespace)?;
         let mut existed = false;

@@ -146,7 +146,7 @@ impl Erasures {
         Ok(())
     }
 
-    /// Returns the next erasures, and the blocks to remove. Blocks.
+    /// Returns the next erasures, and the blocks to remove. Blocks the calling thread.
     fn find_garbage(&self) -> (NamedSessions, Vec<Digest>) {
         let mut erasures = self.due();
         let mut found = self.cached_token_blocks();

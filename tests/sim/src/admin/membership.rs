@@ -21,7 +21,7 @@ use crate::{Bug, raft_members};
 const COMPARE_EVERY: Duration = Duration::from_millis(500);
 
 pub struct SimMembership {
-    /// Those of the catalogue and of the sessions.
+    /// The raft groups of the catalogue and of the sessions.
     pub groups: [SimGroup; 2],
     cluster: Arc<Cluster>,
     catalogue: Arc<RwLock<Catalogue>>,

@@ -1,7 +1,7 @@
 //! A cluster that grows from one node, with an admin who drains, removes and restores any node through any other: twice, at the same
 //! time and during faults, but never with `--force`. Further nodes join, pods join and vanish, and one node can die with its disk.
 //!
-//! Besides the [promises](crate::promises) of appends, three rules are checked:
+//! Besides the [guarantees](crate::promises) of appends, three rules are checked:
 //!
 //! ```text
 //! a removal leaves each acknowledged block on a running member, unless a member fails at the same time
@@ -165,7 +165,7 @@ impl Admin {
                 Command::CancelDrain => drain(&*log, node, false, COPIES).await.map(drop),
                 Command::Restore => restore(&*log, node).await,
                 Command::Remove => {
-                    let removal = Removal { log: &*log, node, copies: COPIES, has_promise };
+                    let removal = Removal { log: &*log, node, copies: COPIES, has_durable_data };
                     removal.commit(false).await?;
                     removal.wait_until_left().await
                 }
@@ -327,6 +327,6 @@ impl Admin {
     }
 }
 
-fn has_promise(_: &SessionName, session: &Session) -> bool {
+fn has_durable_data(_: &SessionName, session: &Session) -> bool {
     needed(session).next().is_some()
 }

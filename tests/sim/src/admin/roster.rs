@@ -1,4 +1,4 @@
-//! The truth about the members, which no node has.
+//! The true state of the cluster's members. A node's own view can be outdated, so the simulation's checks use this one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -29,15 +29,15 @@ const EVENTS: usize = 8;
 /// Longest time that a healthy server may need for anything.
 const PATIENCE: Duration = Duration::from_secs(40);
 
-/// The error is a broken promise.
+/// The result of a check, whose error describes the violated guarantee.
 type Checked<T = ()> = Result<T, String>;
 
-/// See the module.
+/// One simulated run: a server, its archive and its backup, and what was acknowledged to each client.
 pub struct Disasters {
     world: Arc<World>,
     archive: Arc<SimArchive>,
     server: LoneServer,
-    /// With whether the archive had all of it.
+    /// The last backup, and whether the archive had everything in it.
     backup: Option<(DataFolder, bool)>,
     acknowledged: [Mutex<Acknowledged>; CONVERSATIONS.len()],
     last_member: u64,
@@ -69,7 +69,7 @@ impl Disasters {
         }
     }
 
-    /// Returns the first broken promise.
+    /// Returns the first violated guarantee.
     pub async fn play(&mut self) -> Checked {
         self.server.create(SHORT_LIVED.0, SHORT_LIVED.1).await.map_err(|error| error.to_string())?;
         self.talk(&self.server, true).await?;
@@ -92,7 +92,9 @@ impl Disasters {
     }
 
     async fn strike(&mut self) -> Checked {
-        let (event, _) = (self.world.random(100), self.is_archived());
+        let event = self.world.random(100);
+        // The model must know whether everything was archived before the disaster.
+        self.is_archived();
         match event {
             0..12 => self.restart("crash", self.server.kill().await),
             12..24 => {
@@ -184,8 +186,8 @@ impl Disasters {
     }
 
     async fn turn(&self, server: &LoneServer, at: usize, is_owner: bool) -> Checked {
-        let (Ok(before), (id, ttl_ms, with_blocks)) = (self.read(server, at, is_owner).await?, CONVERSATIONS[at])
-        else {
+        let (id, ttl_ms, with_blocks) = CONVERSATIONS[at];
+        let Ok(before) = self.read(server, at, is_owner).await? else {
             return Ok(());
         };
         let (result, after) = match (before, self.world.random(100)) {
@@ -258,10 +260,10 @@ impl Disasters {
                     self.world.log(|| format!("accept the loss of {id} -> {:?}", accepted.err()));
                 }
             }
-            if is_readable && self.is_archived() && lifecycle.census.lost() == 0 {
+            if is_readable && self.is_archived() && lifecycle.receipt_counter.lost() == 0 {
                 return Ok(());
             }
-            if is_readable && self.had_young_backup.load(Relaxed) && lifecycle.census.vanished() > 0 {
+            if is_readable && self.had_young_backup.load(Relaxed) && lifecycle.receipt_counter.vanished() > 0 {
                 let _ = lifecycle.operator.accept_losses(None, self.archive.deadline()).await;
             }
             self.world.sleep(Duration::from_secs(1)).await;
@@ -276,7 +278,7 @@ impl Disasters {
         let name = self.server.name(id);
         let is_harmed = self.acknowledged[at].lock().is_harmed;
         let mut ids = kvkeep_lifecycle::branches::ids(&lifecycle.ports.log.table(), &name);
-        ids.extend(lifecycle.census.lost_folders().contains(&self.folder_of(id)).then_some(name.id));
+        ids.extend(lifecycle.receipt_counter.lost_folders().contains(&self.folder_of(id)).then_some(name.id));
         for id in ids.into_iter().filter(|_| is_harmed) {
             let _ = lifecycle.operator.accept_losses(Some(id), self.archive.deadline()).await;
         }
@@ -346,8 +348,8 @@ impl Disasters {
         self.world.sleep(Duration::from_secs(if extent == 2 { 12 } else { 1 })).await;
         let (receipts, mut paths): (Vec<_>, Vec<_>) =
             self.paths_of(id).into_iter().partition(|path| path.starts_with("left/"));
-        let ([receipt], Some(last)) =
-            (&receipts[..], paths.iter().filter_map(|path| ObjectName::parse(path)).max_by_key(|name| name.written_ms))
+        let [receipt] = &receipts[..] else { return Ok(()) };
+        let Some(last) = paths.iter().filter_map(|path| ObjectName::parse(path)).max_by_key(|name| name.written_ms)
         else {
             return Ok(());
         };
@@ -374,10 +376,10 @@ impl Disasters {
                 })
                 .await?;
             lifecycle.scan.find_lost(&page, None).await?;
-            lifecycle.census.count().await
+            lifecycle.receipt_counter.count().await
         };
         fsck.await.map_err(|error| error.to_string())?;
-        if lifecycle.census.lost() == 0 {
+        if lifecycle.receipt_counter.lost() == 0 {
             return Err(format!("fsck does not notice the loss of conversation {id}"));
         }
         if extent == 2 {

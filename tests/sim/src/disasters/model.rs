@@ -12,7 +12,7 @@ type States = Option<BTreeSet<Conversation>>;
 pub struct Acknowledged {
     /// Several, if the result of a call or of a disaster is unknown.
     now: States,
-    /// Those since the status last showed that the archive has everything.
+    /// The states since the status last showed that the archive has everything.
     since_archived: States,
     /// The storage or a disk has lost some of its data.
     pub is_harmed: bool,

@@ -193,7 +193,7 @@ impl LoneServer {
         self.data()
     }
 
-    /// As in `kvstore/node/src/sessions/maintenance.rs`.
+    /// Deletes expired sessions, as `kvstore/node/src/sessions/maintenance.rs` does on a server.
     async fn expire_sessions(self) {
         loop {
             self.machine.world.sleep(Duration::from_secs(1)).await;

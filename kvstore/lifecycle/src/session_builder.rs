@@ -1,7 +1,10 @@
-//! Builds a session from an archived copy.
+//! Builds a session from an archived copy, for a restore or a repair.
 //!
-//! The blocks and token ids are appended to an internal session, so they get the same durability and replicas as those of a client.
-//! One command then gives it its name. After a crash, the next start deletes the internal session. If the node does not return, it expires.
+//! Loading a copy takes many steps, and no client may see a session that is half built. The blocks and token ids are
+//! therefore appended to an internal session, where they get the same durability and replicas as a client's. A single
+//! command then gives that session its real name.
+//!
+//! After a crash, the next start deletes the internal session. If the node never returns, the session expires.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -18,7 +21,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::departures::{Departures, WantedSpace};
 use crate::ports::{Ports, SessionPlace};
-use crate::text::TextReader;
+use crate::token_spans::TokenReader;
 
 /// Maximum number of restores that load blocks at the same time.
 const MAX_LOADING: usize = 8;
@@ -31,7 +34,7 @@ pub(crate) const MAX_LOADS_OF_OBJECT: usize = 3;
 /// Maximum number of blocks in an append that does not come from one object.
 pub(crate) const APPENDED_BLOCKS: usize = 256;
 
-/// See the module.
+/// Builds sessions from archived copies, and limits how many load their blocks at the same time.
 pub(crate) struct SessionBuilder {
     ports: Ports,
     departures: Arc<Departures>,
@@ -129,7 +132,7 @@ impl SessionBuilder {
         let digests = async {
             if has_blocks { archive.read_digests(copy, hold, namespace.handle()).await } else { Ok(Vec::new()) }
         };
-        let mut text = TextReader::new(archive, copy);
+        let mut text = TokenReader::new(archive, copy);
         if archive.namespace_id(copy.last.name.copy.namespace).is_none() {
             self.ports.follow_namespaces();
         }
@@ -183,7 +186,7 @@ impl SessionBuilder {
             }
         }
         drop(loads);
-        self.append_rest(namespace, name, copy, end, TextReader::new(archive, copy)).await
+        self.append_rest(namespace, name, copy, end, TokenReader::new(archive, copy)).await
     }
 
     pub async fn append_tokens(
@@ -205,7 +208,7 @@ impl SessionBuilder {
         name: &SessionName,
         copy: &SessionCopy,
         blocks: u64,
-        mut text: TextReader<'_>,
+        mut text: TokenReader<'_>,
     ) -> Result<Arc<Session>> {
         while !text.has_ended() {
             self.append_tokens(namespace, name, blocks, text.next().await?).await?;

@@ -1,4 +1,7 @@
-//! What an operator sees of the copies, and decides about them. Only these decisions give up data.
+//! The logic behind `kvkeep archive list`, `restore`, `prune` and `accept-loss`.
+//!
+//! When a session has lost data or has diverged from its copy, continuing means giving something up. The lifecycle
+//! never decides that on its own: it shows the state of each copy, and waits for an operator's command.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -9,18 +12,18 @@ use kvkeep_archive::{CopyId, NameHash, ObjectName, Precaution, Scope, SessionCop
 use kvkeep_core::session::{Session, SessionId, SessionName};
 use kvkeep_core::{ErrorKind, Result};
 
-use crate::census::Census;
 use crate::damage;
-use crate::decide::is_ahead;
+use crate::folder_gc::FolderGc;
 use crate::locator::{Locator, MAX_LOOKUPS};
+use crate::log_records::TombstoneCause;
 use crate::ownership::Ownership;
 use crate::ports::{Ports, SessionPlace};
-use crate::records::TombstoneCause;
+use crate::receipt_counter::ReceiptCounter;
 use crate::repairs::Repairs;
 use crate::restores::Restores;
-use crate::running::{Goal, RunningRestore};
-use crate::sweeper::Sweeper;
-use crate::upkeep::Upkeep;
+use crate::rules::is_ahead;
+use crate::running_restores::{Goal, RunningRestore};
+use crate::tombstone_gc::TombstoneGc;
 
 /// How the cluster's session relates to a copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,9 +57,10 @@ fn copy_for_repair(ports: &Ports, place: &SessionPlace, session: &Session) -> Op
 }
 
 impl CopyState {
-    /// Blocks.
+    /// Returns the state of a copy. Blocks the calling thread.
     pub fn of(ports: &Ports, copy: &SessionCopy) -> Self {
-        let (id, Some((place, session))) = (copy.last.name.copy, in_cluster(ports, copy)) else {
+        let id = copy.last.name.copy;
+        let Some((place, session)) = in_cluster(ports, copy) else {
             return Self::OnlyArchived;
         };
         let repairs = || copy_for_repair(ports, &place, &session).is_some_and(|best| best.last.name.copy == id);
@@ -81,16 +85,16 @@ pub struct AcceptedLosses {
     pub has_more: bool,
 }
 
-/// See the module.
+/// Carries out an operator's commands to restore copies, prune them and accept losses.
 pub struct Operator {
     pub(crate) ports: Ports,
     pub(crate) ownership: Arc<Ownership>,
     pub(crate) locator: Arc<Locator>,
-    pub(crate) census: Arc<Census>,
+    pub(crate) receipt_counter: Arc<ReceiptCounter>,
     pub(crate) restores: Arc<Restores>,
     pub(crate) repairs: Arc<Repairs>,
-    pub(crate) upkeep: Arc<Upkeep>,
-    pub(crate) sweeper: Arc<Sweeper>,
+    pub(crate) folder_gc: Arc<FolderGc>,
+    pub(crate) tombstone_gc: Arc<TombstoneGc>,
 }
 
 impl Operator {
@@ -133,9 +137,9 @@ impl Operator {
             let since = ports.log.table().last_departure();
             let folder = self.locator.look(scope, None, Urgency::Client).await?;
             ports.log.barrier().await?;
-            let name = self.upkeep.name_in(&folder);
+            let name = self.folder_gc.name_in(&folder);
             let mut doomed = uids.clone();
-            let in_use = self.upkeep.in_use(&folder, name.as_ref());
+            let in_use = self.folder_gc.in_use(&folder, name.as_ref());
             let is_better = match in_use.and_then(|uid| folder.objects.copy(scope.copy(uid))) {
                 Some(copy) => matches!(self.state_of(&copy).await?, CopyState::Needed | CopyState::Ahead),
                 None => false,
@@ -158,9 +162,9 @@ impl Operator {
             if in_use.is_some() || names.is_empty() || !folder.uids().is_subset(&doomed) {
                 let receipts: Vec<_> =
                     folder.receipts.into_iter().filter(|receipt| doomed.contains(&receipt.copy.uid)).collect();
-                self.census.remove(&receipts).await?;
-            } else if self.upkeep.erase_idle(scope, name, since, &TombstoneCause::Deleted(doomed)).await? {
-                self.sweeper.mark_at_once(scope).await;
+                self.receipt_counter.remove(&receipts).await?;
+            } else if self.folder_gc.erase_idle(scope, name, since, &TombstoneCause::Deleted(doomed)).await? {
+                self.tombstone_gc.mark_at_once(scope).await;
             } else {
                 continue;
             }
@@ -181,7 +185,7 @@ impl Operator {
             let spellings = [folder.to_string(), folder.session.unwrap_or_default().to_string()];
             id.as_ref().is_none_or(|id| folder.session == hash || spellings.iter().any(|text| text == id.as_str()))
         };
-        let mut lost: BTreeSet<_> = self.census.lost_folders().into_iter().filter(is_named).collect();
+        let mut lost: BTreeSet<_> = self.receipt_counter.lost_folders().into_iter().filter(is_named).collect();
         let search = move || {
             let named = ports.sessions().filter(|(name, _)| id.as_ref().is_none_or(|id| *id == name.id));
             let placed = named.filter_map(|(name, session)| Some((ports.place(&name).ok()?, session)));
@@ -209,8 +213,8 @@ impl Operator {
             }
         }
         if hash.is_none() {
-            accepted.deleted += self.census.vanished();
-            self.census.accept().await?;
+            accepted.deleted += self.receipt_counter.vanished();
+            self.receipt_counter.accept().await?;
         }
         result.map(|()| accepted)
     }
@@ -220,7 +224,7 @@ impl Operator {
         let folder = self.locator.look(scope, None, Urgency::Client).await?;
         match (folder.whole_copy(), folder.objects.newest_copy(scope)) {
             (Err(error), _) if error.kind() != ErrorKind::Corrupt => Err(error),
-            (Ok(_), _) => self.census.set_lost(scope, false).await.map(|()| None),
+            (Ok(_), _) => self.receipt_counter.set_lost(scope, false).await.map(|()| None),
             (Err(_), Some(older)) => {
                 let namespace =
                     self.restores.namespace_for(&older, older.last.description.namespace.name.clone()).await?;
@@ -230,7 +234,7 @@ impl Operator {
             (Err(_), None) => {
                 let cause = TombstoneCause::Deleted(folder.uids());
                 accepted.deleted +=
-                    u64::from(self.upkeep.erase_idle(scope, self.upkeep.name_in(&folder), since, &cause).await?);
+                    u64::from(self.folder_gc.erase_idle(scope, self.folder_gc.name_in(&folder), since, &cause).await?);
                 Ok(None)
             }
         }

@@ -1,5 +1,8 @@
-//! What happens before a call reaches its session: it is compared with the archive, brought back or repaired. A call gets the newest
-//! state or an error.
+//! Prepares a session before a client's call reaches it.
+//!
+//! The session that a call names may have moved to the archive, have lost data, or be outdated because the cluster was
+//! restored from a backup. The call must get the newest state or an error, so it waits here while its session is
+//! compared with the archive, restored or repaired.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -9,21 +12,21 @@ use kvkeep_core::session::{Observation, Session, SessionCut, SessionName, needs_
 use kvkeep_core::{Error, ErrorKind, Result};
 
 use crate::damage;
-use crate::doubts::Doubts;
-use crate::locator::{Locator, MAX_LOOKUPS, Whereabouts, keeps_moving, unreadable};
+use crate::folder_gc::FolderGc;
+use crate::locator::{Locator, MAX_LOOKUPS, SessionLocation, keeps_moving, unreadable};
 use crate::ownership::{ArchiveRole, Ownership};
 use crate::ports::Ports;
 use crate::repairs::Repairs;
 use crate::restores::{ChosenCopy, Restores};
-use crate::running::{Goal, RunningRestore};
-use crate::upkeep::Upkeep;
+use crate::running_restores::{Goal, RunningRestore};
+use crate::unverified_sessions::UnverifiedSessions;
 
 /// What a call needs of a session.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Needed {
     /// Its properties, its token ids and the list of its blocks.
     Record,
-    /// Its blocks as well, as durable as they were.
+    /// The record of the session and its blocks, as durable as they were.
     Blocks,
 }
 
@@ -37,23 +40,23 @@ pub enum Intent {
 }
 
 /// What a call finds out about the session that it names.
-pub struct Arrival {
+pub struct SessionLookup {
     /// The session. `None`: it does not exist.
     pub session: Option<Arc<Session>>,
     /// The last departure before it was looked up.
     pub since: u64,
 }
 
-/// See the module. The errors are `Throttled` at a deadline, `Unavailable` if the archive cannot be read or belongs to another
-/// cluster, and `Corrupt` if the newest state is lost.
+/// Prepares sessions for the calls of clients. Its methods fail with `Throttled` at a deadline, `Unavailable` if the
+/// archive cannot be read or belongs to another cluster, and `Corrupt` if the newest state is lost.
 pub struct SessionCalls {
     pub(crate) ports: Ports,
     pub(crate) ownership: Arc<Ownership>,
-    pub(crate) doubts: Arc<Doubts>,
+    pub(crate) unverified: Arc<UnverifiedSessions>,
     pub(crate) locator: Arc<Locator>,
     pub(crate) restores: Arc<Restores>,
     pub(crate) repairs: Arc<Repairs>,
-    pub(crate) upkeep: Arc<Upkeep>,
+    pub(crate) folder_gc: Arc<FolderGc>,
 }
 
 impl SessionCalls {
@@ -67,9 +70,11 @@ impl SessionCalls {
         let ports = &self.ports;
         let mut is_compared = false;
         for _ in 0..MAX_LOOKUPS {
-            let is_alone = self.doubts.begin().await?.is_some();
+            let is_alone = self.unverified.begin().await?.is_some();
             let session = if is_alone { ports.stored(name) } else { ports.current(name).await? };
-            let Some(session) = session.filter(|session| self.doubts.include(name, session)) else { return Ok(()) };
+            let Some(session) = session.filter(|session| self.unverified.contains(name, session)) else {
+                return Ok(());
+            };
             if !is_alone && is_compared && intent == Intent::Read {
                 return Ok(());
             }
@@ -127,12 +132,12 @@ impl SessionCalls {
         name: &SessionName,
         changes: impl Fn(&Session) -> bool,
         deadline: Instant,
-    ) -> Result<Arrival> {
+    ) -> Result<SessionLookup> {
         for _ in 0..MAX_LOOKUPS {
             self.admit(name, Intent::Read, deadline).await?;
             // The state machine refuses the open if this state is outdated.
             let since = self.ports.log.table().last_departure();
-            let mut arrival = Arrival { session: self.ports.stored(name), since };
+            let mut arrival = SessionLookup { session: self.ports.stored(name), since };
             if arrival.session.as_ref().is_none_or(|session| session.residence.blocks_left) {
                 arrival = self.bring_back(name, Needed::Blocks, deadline).await?;
             }
@@ -161,7 +166,7 @@ impl SessionCalls {
         name: &SessionName,
         needed: Needed,
         deadline: Instant,
-    ) -> Result<Result<Arrival, RunningRestore>> {
+    ) -> Result<Result<SessionLookup, RunningRestore>> {
         let place = self.ports.place(name)?;
         let runtime = self.ports.runtime();
         let alone_since_ms = self.ownership.alone_since_ms();
@@ -169,15 +174,15 @@ impl SessionCalls {
         let found = found
             .ok_or_else(|| unreadable().with("session", &name.id).with("cause", "it or the cluster does not answer"))?;
         if found.as_ref().is_err_and(|error| error.kind() == ErrorKind::Corrupt) {
-            self.upkeep.visit_soon(place.folder, None);
+            self.folder_gc.visit_soon(place.folder, None);
         }
         Ok(match found? {
-            (Whereabouts::Here(session), _) if needed == Needed::Blocks && session.residence.blocks_left => {
+            (SessionLocation::Here(session), _) if needed == Needed::Blocks && session.residence.blocks_left => {
                 Err(self.repairs.begin(&place, session.uid, Goal::Blocks, Urgency::Client)?)
             }
-            (Whereabouts::Here(session), since) => Ok(Arrival { session: Some(session), since }),
-            (Whereabouts::Nowhere, since) => Ok(Arrival { session: None, since }),
-            (Whereabouts::Archived(copy, hold), since) => {
+            (SessionLocation::Here(session), since) => Ok(SessionLookup { session: Some(session), since }),
+            (SessionLocation::Nowhere, since) => Ok(SessionLookup { session: None, since }),
+            (SessionLocation::Archived(copy, hold), since) => {
                 let chosen = ChosenCopy {
                     expected: (Some(copy.last.name), since),
                     copy: *copy,
@@ -195,7 +200,7 @@ impl SessionCalls {
     }
 
     /// Waits until the cluster has what a call needs of a session, or until it is certain that there is none.
-    pub async fn bring_back(&self, name: &SessionName, needed: Needed, deadline: Instant) -> Result<Arrival> {
+    pub async fn bring_back(&self, name: &SessionName, needed: Needed, deadline: Instant) -> Result<SessionLookup> {
         for _ in 0..MAX_LOOKUPS {
             match self.begin_return(name, needed, deadline).await? {
                 Ok(arrival) => return Ok(arrival),
@@ -231,7 +236,8 @@ impl SessionCalls {
 
     /// Begins the repair of a session that has lost data. If it fails, the session keeps its length and shows its damage.
     pub async fn repair_if_damaged(&self, name: &SessionName) -> Result<Option<RunningRestore>> {
-        let (ports, Some(session)) = (&self.ports, self.ports.stored(name)) else { return Ok(None) };
+        let ports = &self.ports;
+        let Some(session) = ports.stored(name) else { return Ok(None) };
         let place = ports.place(name)?;
         if !damage::is_damaged(ports, &place, &session).await {
             return Ok(None);
@@ -245,7 +251,8 @@ impl SessionCalls {
     /// Keeps the copy of a damaged session before a truncation. Its client may only be discarding what it cannot read.
     pub async fn before_truncation(&self, name: &SessionName, cut: SessionCut, deadline: Instant) -> Result<()> {
         self.admit(name, Intent::Change, deadline).await?;
-        let (ports, Some(session)) = (&self.ports, self.ports.stored(name)) else { return Ok(()) };
+        let ports = &self.ports;
+        let Some(session) = ports.stored(name) else { return Ok(()) };
         let place = ports.place(name)?;
         let copy = ports.archive.inventory().copy(place.folder.copy(session.uid));
         let cuts_copy = !ports.archive.knows_recently(place.folder)

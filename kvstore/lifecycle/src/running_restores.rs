@@ -1,4 +1,7 @@
-//! The restores, repairs and comparisons that have begun. All callers share one, and it continues if they go away.
+//! Lets concurrent callers share one restore, repair or comparison.
+//!
+//! Such work can outlast the deadline of a call, and would never finish if each retry began it again. It therefore runs
+//! in a task of its own, which later callers join, and which continues when they go away.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +18,7 @@ use tokio::sync::oneshot;
 
 use crate::ports::Ports;
 
-/// Maximum number of them that run or wait for their turn.
+/// Maximum number of restores, repairs and comparisons that run or wait for their turn.
 const MAX_RESTORES: usize = 1024;
 
 /// What a caller wants for a session. Each includes those before it.
@@ -51,7 +54,7 @@ pub(crate) struct RestoreState {
     pub lost: Mutex<LostEnd>,
 }
 
-/// One of them.
+/// A handle with which a caller follows a restore, a repair or a comparison.
 #[derive(Clone)]
 pub struct RunningRestore {
     /// The blocks of the archived copy.
@@ -100,7 +103,7 @@ impl RunningRestore {
     }
 }
 
-/// See the module.
+/// The restores, repairs and comparisons that are in progress on this node.
 #[derive(Clone, Default)]
 pub(crate) struct RunningRestores(Arc<Mutex<BTreeMap<RestoreKey, RunningRestore>>>);
 

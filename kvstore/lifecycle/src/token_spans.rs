@@ -1,5 +1,8 @@
-//! The token ids of a copy. An upload adds only the new ones, and joins every 32 small objects into one, so a session of 1,000 turns
-//! is written twice, and read from at most 62 objects.
+//! Splits the token ids of a session across archived objects, and reads them back.
+//!
+//! Uploading all token ids after every turn would take quadratic work, while one object for each turn would make
+//! restores slow. An upload therefore adds only the range of new ones, called a *span*, and every 32 small objects are
+//! compacted into one. A session of 1,000 turns is written twice, and read from at most 62 objects.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -143,12 +146,12 @@ pub(crate) async fn fill(
 }
 
 /// Reads the token ids of a copy in bounded steps, up to any damage.
-pub(crate) struct TextReader<'a> {
+pub(crate) struct TokenReader<'a> {
     archive: &'a Archive,
     rest: &'a [Arc<ArchivedObject>],
 }
 
-impl<'a> TextReader<'a> {
+impl<'a> TokenReader<'a> {
     pub fn new(archive: &'a Archive, copy: &'a SessionCopy) -> Self {
         Self { archive, rest: &copy.text }
     }

@@ -1,4 +1,8 @@
-//! What the lifecycle keeps in the log of the cluster. Only this module knows that these records are stored as internal sessions.
+//! The state that the lifecycle keeps in the cluster's raft log.
+//!
+//! Pending deletions, known losses and the ownership of the archive must survive a crash and a change of leader. These
+//! records are stored as internal sessions, which raft replicates like any other. No other module depends on that
+//! representation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -134,7 +138,7 @@ impl Tombstone {
     /// So many uids fit into the attributes. The others are found in the folder.
     const MAX_UIDS: usize = 56;
 
-    /// Returns the command that creates one.
+    /// Returns the command that creates a tombstone.
     pub(crate) fn command(folder: Scope, cause: &TombstoneCause, uid: u64) -> SessionCommand {
         let (key, uids) = match cause {
             TombstoneCause::Deleted(uids) => {
@@ -153,14 +157,14 @@ impl Tombstone {
         Some(Self { name, folder, created_ms: stored.created_ms, cause })
     }
 
-    /// Returns those of exactly one folder, or all.
+    /// Returns the tombstones of exactly one folder, or of all folders.
     pub(crate) fn all(ports: &Ports, folder: Option<Scope>) -> Vec<Self> {
         let start = name(GLOBAL, &folder.map_or("v1/".into(), |folder| format!("{folder} ")));
         let all = ports.walk(std::ops::Bound::Included(start)).map_while(Self::decode);
         all.take_while(|tombstone| folder.is_none_or(|folder| folder == tombstone.folder)).collect()
     }
 
-    /// Returns whether a folder or its namespace has one.
+    /// Returns whether a folder or its namespace has a tombstone.
     pub fn covers(table: &SessionTable, folder: Scope) -> bool {
         [folder, folder.of_namespace()]
             .iter()

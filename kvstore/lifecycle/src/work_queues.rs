@@ -1,4 +1,8 @@
-//! Asks [`crate::decide`] for the next step of every session, and sorts those of this node into lanes.
+//! Finds the sessions that need background work, and queues them.
+//!
+//! A large upload of blocks must not delay a repair, or the token ids of other sessions. Each kind of work therefore
+//! has its own queue, called a *lane*, with its own limit on concurrency. The planner asks [`crate::rules`] for the
+//! next step of every session, and queues the sessions that this node is in charge of.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -8,13 +12,13 @@ use kvkeep_archive::{ArchiveSection, CopyId, SessionCopy};
 use kvkeep_core::session::{Observation, Session, SessionName};
 use parking_lot::Mutex;
 
+use crate::backoff::SessionBackoff;
 use crate::damage;
-use crate::decide::{SessionStep, is_ahead};
 use crate::departures::Departures;
-use crate::failures::SessionFailures;
+use crate::folder_gc::FolderGc;
 use crate::lineage::SetAside;
 use crate::ports::{Ports, SessionPlace};
-use crate::upkeep::Upkeep;
+use crate::rules::{SessionStep, is_ahead};
 use crate::uploads::Uploads;
 
 /// Maximum number of sessions in one lane.
@@ -23,7 +27,7 @@ const MAX_QUEUED: usize = 8192;
 const MAX_DELAYS: u64 = 10;
 /// Token ids go ahead in an upload of their own if blocks would hold them up for longer than this, in milliseconds.
 const MAX_HOLDUP_MS: u64 = 5000;
-/// They also do if their upload has waited this long for a turn.
+/// Token ids go ahead of their blocks if the upload has waited this long for a turn, in milliseconds.
 const MAX_LATE_MS: u64 = 30_000;
 
 /// A kind of step. Each has its own turns, so that none waits for another.
@@ -54,13 +58,13 @@ impl Lane {
 /// Numbers of sessions.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct PlanCounts {
-    /// Their state is not archived.
+    /// Sessions whose state is not archived.
     pub pending: u64,
-    /// Their copy has a later state.
+    /// Sessions whose copy has a later state.
     pub behind: u64,
-    /// A `replaced` copy has changes that they never had.
+    /// Sessions with a `replaced` copy that contains changes which they never had.
     pub diverged: u64,
-    /// The longest time for which one of this node has waited for its upload.
+    /// The longest time for which a session of this node has waited for its upload.
     pub upload_lag_ms: u64,
 }
 
@@ -76,7 +80,7 @@ struct DueUpload {
     name: SessionName,
     /// The time of its last upload of blocks, or of its creation.
     since_ms: u64,
-    /// The same if it has blocks to upload, and otherwise the time of any last upload.
+    /// The time of its last upload. While it has blocks to upload, only uploads of blocks count.
     progress_ms: u64,
     /// The estimated size of its new blocks. `None`: it has none to upload.
     bytes: Option<u64>,
@@ -87,33 +91,33 @@ struct DueUpload {
     uploaded_with: Option<SessionName>,
 }
 
-/// See the module.
-pub(crate) struct Planner {
+/// Searches the sessions for work that is due, and queues it for the scheduler.
+pub(crate) struct WorkPlanner {
     pub ports: Ports,
     pub uploads: Arc<Uploads>,
     pub departures: Arc<Departures>,
-    pub upkeep: Arc<Upkeep>,
-    pub failed_repairs: SessionFailures,
-    pub failed_uploads: SessionFailures,
+    pub folder_gc: Arc<FolderGc>,
+    pub failed_repairs: SessionBackoff,
+    pub failed_uploads: SessionBackoff,
     /// The result of the last search.
     pub counts: Mutex<PlanCounts>,
     /// For each session whose upload is due: its [`DueUpload::progress_ms`], and since when it has waited with that value.
     pub waiting: Mutex<BTreeMap<SessionName, (u64, u64)>>,
 }
 
-impl Planner {
-    pub fn failures(&self, lane: Lane) -> &SessionFailures {
+impl WorkPlanner {
+    pub fn failures(&self, lane: Lane) -> &SessionBackoff {
         if lane <= Lane::Repair { &self.failed_repairs } else { &self.failed_uploads }
     }
 
-    /// Blocks.
+    /// Goes through all sessions, and returns the steps that are due. Blocks the calling thread.
     pub fn search(&self) -> StepPlan {
         let ports = &self.ports;
         let archive = &self.ports.archive;
         let mut plan = StepPlan::default();
         let mut due = Vec::new();
         let is_urgent = self.departures.is_urgent.load(Ordering::Relaxed);
-        let young_ms = self.upkeep.young_ms();
+        let young_ms = self.folder_gc.young_ms();
         for (name, session) in ports.sessions() {
             let Ok(place) = ports.place(&name) else { continue };
             let (step, copy) = self.uploads.next_step(&place, &session);
@@ -139,7 +143,7 @@ impl Planner {
                 _ => {}
             }
             if is_own && step != SessionStep::Compare && !archive.inventory().orphans(id, young_ms, true).is_empty() {
-                self.upkeep.visit_soon(place.folder, None);
+                self.folder_gc.visit_soon(place.folder, None);
             }
         }
         plan.counts.upload_lag_ms = self.longest_wait_ms(&due);
@@ -148,7 +152,8 @@ impl Planner {
         plan
     }
 
-    /// A session's own times cannot tell this: its last change hides earlier ones, and its last upload may precede a long pause.
+    /// Returns the longest wait of a due upload. A session's own times cannot tell this, because its last change hides
+    /// earlier ones, and its last upload may precede a long pause.
     fn longest_wait_ms(&self, due: &[DueUpload]) -> u64 {
         let now_ms = self.ports.host.steady_ms();
         let mut waiting = self.waiting.lock();

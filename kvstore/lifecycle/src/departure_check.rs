@@ -1,14 +1,17 @@
-//! Checks that the archive has a session whole, before its copy there becomes the last one.
+//! Checks the archived copy of a session before the session leaves the cluster.
+//!
+//! Until then, a missing or damaged object can simply be uploaded again. Afterwards the copy is the only one, so it is
+//! read back first, and the session stays unless the copy contains everything that the cluster would drop.
 
 use kvkeep_archive::{Receipt, Reminder, SessionCopy, SessionFolder, Urgency};
 use kvkeep_core::session::{LeavingSession, Session, SessionId};
 use kvkeep_core::{Durability, Error, ErrorKind, Result};
 
 use crate::branches;
-use crate::decide::{SessionStep, next_due_ms};
 use crate::locator::Locator;
 use crate::ports::{Ports, SessionPlace};
-use crate::text::TextReader;
+use crate::rules::{SessionStep, next_due_ms};
+use crate::token_spans::TokenReader;
 use crate::uploads::{UploadOf, Uploads};
 
 /// A session that can leave.
@@ -21,7 +24,7 @@ pub(crate) struct Departure {
 }
 
 /// The check for one session.
-pub(crate) struct LastCopy<'a> {
+pub(crate) struct DepartureCheck<'a> {
     pub ports: &'a Ports,
     pub locator: &'a Locator,
     pub uploads: &'a Uploads,
@@ -29,8 +32,8 @@ pub(crate) struct LastCopy<'a> {
     pub session: &'a Session,
 }
 
-impl LastCopy<'_> {
-    /// `None`: the session must stay for the moment.
+impl DepartureCheck<'_> {
+    /// Checks the copy and prepares the departure. Returns `None` if the session must stay for the moment.
     pub async fn check(&self, only_blocks: bool) -> Result<Option<Departure>> {
         let Self { ports, place, session, .. } = *self;
         let is_unchanged = || {
@@ -76,7 +79,7 @@ impl LastCopy<'_> {
         Ok(Some(Departure { leaving, is_first, old_receipts }))
     }
 
-    /// Returns whether the cluster has promised to keep the blocks, and the archive takes over that promise.
+    /// Returns whether the blocks are durable in the cluster, and the archive must keep them in its place.
     fn needs_blocks(&self) -> bool {
         self.session.durability == Durability::Durable && self.uploads.wants_blocks(&self.place.namespace, self.session)
     }
@@ -118,7 +121,7 @@ impl LastCopy<'_> {
     /// Reads back the token ids of a copy, or all its bytes. Returns `false` if it is damaged, so that it is uploaded again.
     async fn verify(&self, copy: &SessionCopy) -> Result<bool> {
         let archive = &self.ports.archive;
-        let mut text = TextReader::new(&self.ports.archive, copy);
+        let mut text = TokenReader::new(&self.ports.archive, copy);
         while !self.needs_blocks() && !text.has_ended() {
             text.next().await?;
         }

@@ -1,15 +1,18 @@
-//! Writes the objects of one upload, and checks before each that it is still wanted.
+//! Writes the objects of one upload.
+//!
+//! During a long upload, the session can be deleted or another cluster can take the archive over. The writer therefore
+//! checks before each object that the upload is still wanted.
 
 use kvkeep_archive::{ArchiveUpload, ArchivedNamespace, CopyId, ObjectDescription, ObjectName};
 use kvkeep_core::catalogue::NamespaceRecord;
 use kvkeep_core::reserved_names::RETIRED_WEIGHTS;
 use kvkeep_core::{Digest, Error, ErrorKind, Result, Rule};
 
+use crate::log_records::DroppedBlocks;
 use crate::ownership::Ownership;
 use crate::ports::Ports;
-use crate::records::DroppedBlocks;
 
-/// See the module.
+/// Writes the objects of one upload to a copy.
 #[derive(Clone, Copy)]
 pub(crate) struct CopyWriter<'a> {
     pub ports: &'a Ports,

@@ -1,4 +1,7 @@
-//! Collects the blocks of a damaged session from its replicas and from the archive.
+//! Collects the surviving blocks of a damaged session.
+//!
+//! Even if no replica is complete, the replicas and the archive together may still have every block. A repair gathers
+//! them from all these places, and gives a block up only after every replica has confirmed that it lacks it.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,20 +11,20 @@ use kvkeep_archive::{ChainLink, SessionCopy, Urgency};
 use kvkeep_core::session::{Session, SessionName};
 use kvkeep_core::{Digest, Durability, Error, ErrorKind, Result};
 
-use crate::builder::{APPENDED_BLOCKS, MAX_LOADS_OF_OBJECT, is_eviction, no_space};
 use crate::comparison::Comparison;
 use crate::locator::Locator;
 use crate::ports::{Ports, SessionPlace};
+use crate::session_builder::{APPENDED_BLOCKS, MAX_LOADS_OF_OBJECT, is_eviction, no_space};
 
-/// See the module.
+/// Collects the surviving blocks of one damaged session.
 #[derive(Clone, Copy)]
-pub(crate) struct Remains<'a> {
+pub(crate) struct BlockSalvage<'a> {
     pub ports: &'a Ports,
     pub place: &'a SessionPlace,
     pub session: &'a Session,
 }
 
-impl Remains<'_> {
+impl BlockSalvage<'_> {
     /// Returns the copy of its parent that has most blocks of a fork or a branch that was never archived itself.
     pub async fn copy_of_parent(self, locator: &Locator) -> Result<Option<SessionCopy>> {
         let Some((parent, _)) = &self.session.parent else { return Ok(None) };

@@ -1,8 +1,11 @@
-//! Deletes the folders of tombstones.
+//! Removes the objects of deleted sessions and namespaces from the archive.
 //!
-//! The absence of a session is no reason to delete its copy, because a new cluster has no session at all. A deletion therefore writes a
-//! [`Tombstone`] into the log, and marks into the archive. The leader deletes the folder at once, and again after the grace time, when all
-//! uploads from before have ended. Then it deletes the tombstone. A cluster that takes over trusts only the marks.
+//! The absence of a session is no reason to delete its copy, because a new cluster has no sessions at all. A deletion
+//! is therefore recorded explicitly, as a [`Tombstone`] in the raft log and as empty marker objects in the archive.
+//!
+//! An upload that began before the deletion can still arrive after it. The leader therefore deletes the folder at once,
+//! and again after a grace time in which all such uploads have ended. Only then does it drop the tombstone. A cluster
+//! that takes over trusts only the marks in the archive.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,11 +18,11 @@ use kvkeep_core::session::{SessionCommand, SessionName};
 use kvkeep_core::{Digest, Handle, Result};
 use parking_lot::Mutex;
 
-use crate::census::Census;
+use crate::folder_gc::{MAX_VISITS, all_of, background_visits};
+use crate::log_records::{SingleRecord as _, Tombstone, TombstoneCause};
 use crate::ownership::{OwnerRecord, Ownership};
 use crate::ports::Ports;
-use crate::records::{SingleRecord as _, Tombstone, TombstoneCause};
-use crate::upkeep::{MAX_VISITS, all_of, background_visits};
+use crate::receipt_counter::ReceiptCounter;
 
 /// Maximum number of objects with prefixes that wait for their deletion.
 const MAX_REMOVED: usize = 65_536;
@@ -31,11 +34,11 @@ struct SweepProgress {
     emptied: Option<Instant>,
 }
 
-/// See the module.
-pub struct Sweeper {
+/// Deletes the folders that have a tombstone, and finally the tombstones themselves.
+pub struct TombstoneGc {
     ports: Ports,
     ownership: Arc<Ownership>,
-    census: Arc<Census>,
+    receipt_counter: Arc<ReceiptCounter>,
     started_ms: u64,
     progress: Mutex<BTreeMap<SessionName, SweepProgress>>,
     /// Objects with prefixes of which a client has removed a block.
@@ -44,25 +47,25 @@ pub struct Sweeper {
     following: Mutex<()>,
 }
 
-impl Sweeper {
-    pub(crate) fn new(ports: &Ports, ownership: &Arc<Ownership>, census: &Arc<Census>) -> Arc<Self> {
+impl TombstoneGc {
+    pub(crate) fn new(ports: &Ports, ownership: &Arc<Ownership>, receipt_counter: &Arc<ReceiptCounter>) -> Arc<Self> {
         let (progress, removed, following) = Default::default();
         let ownership = Arc::clone(ownership);
-        let census = Arc::clone(census);
+        let receipt_counter = Arc::clone(receipt_counter);
         let started_ms = ports.host.steady_ms();
-        Arc::new(Self { ports: ports.clone(), ownership, census, started_ms, progress, removed, following })
+        Arc::new(Self { ports: ports.clone(), ownership, receipt_counter, started_ms, progress, removed, following })
     }
 
     /// Passes the namespaces and the tombstones of the cluster to the archive, and returns the latter.
     pub(crate) async fn follow_cluster(self: &Arc<Self>) -> Result<Vec<Tombstone>> {
-        let sweeper = Arc::clone(self);
+        let tombstone_gc = Arc::clone(self);
         let follow = move || {
-            let ports = &sweeper.ports;
-            let _turn = sweeper.following.lock();
+            let ports = &tombstone_gc.ports;
+            let _turn = tombstone_gc.following.lock();
             let tombstones = Tombstone::all(ports, None);
             ports.archive.set_deleted(tombstones.iter().map(|tombstone| tombstone.folder).collect());
             ports.follow_namespaces();
-            sweeper
+            tombstone_gc
                 .progress
                 .lock()
                 .retain(|name, _| tombstones.binary_search_by_key(&name, |tombstone| &tombstone.name).is_ok());
@@ -75,7 +78,8 @@ impl Sweeper {
         self.progress.lock().get(&tombstone.name).copied().unwrap_or_default()
     }
 
-    /// Returns the number of tombstones whose folder the leader may not have deleted yet. Other nodes count all. Blocks.
+    /// Returns the number of tombstones whose folder the leader may not have deleted yet. Other nodes count all. Blocks
+    /// the calling thread.
     pub(crate) fn pending(&self) -> u64 {
         Tombstone::all(&self.ports, None).iter().filter(|tombstone| self.progress(tombstone).emptied.is_none()).count()
             as u64
@@ -171,7 +175,7 @@ impl Sweeper {
                     tracing::warn!(folder = %tombstone.folder, "the removal of a namespace continues only if the archive has recorded it")
                 }
             }
-            self.census.forget_lost(tombstone.folder).await?;
+            self.receipt_counter.forget_lost(tombstone.folder).await?;
             ports.log.change(SessionCommand::Delete { name: tombstone.name }).await.map(drop)
         };
         all_of(stream::iter(tombstones).map(end).buffer_unordered(MAX_VISITS).boxed()).await?;
@@ -226,7 +230,7 @@ impl Sweeper {
         // The receipts go first, or an interruption would look like a loss.
         let (receipts, has_more) = archive.marks.certain_receipts(Some(folder), None, Urgency::Background).await?;
         if !receipts.is_empty() && mark_others(receipts.iter().map(|receipt| receipt.copy).collect()).await? {
-            self.census.remove(&receipts).await?;
+            self.receipt_counter.remove(&receipts).await?;
         }
         if !archive.delete_folder(folder, mark_others).await? || has_more {
             return Ok(());
@@ -248,7 +252,7 @@ impl Sweeper {
         )
         .await?;
         archive.marks.remove(&[self.reminder(&tombstone)]).await?;
-        self.census.forget_lost(folder).await?;
+        self.receipt_counter.forget_lost(folder).await?;
         end().await.map(|_| self.ownership.note_tombstone(folder))
     }
 

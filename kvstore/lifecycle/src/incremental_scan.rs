@@ -1,5 +1,9 @@
-//! The leader reads a part of the archive in each round, whatever its size. It finds lost sessions, and whatever has no reminder
-//! because an older release or a lost cluster has left it. The progress is in the log, so the next leader continues from there.
+//! Scans the whole archive in the background, a few pages at a time.
+//!
+//! Nothing announces that a session has lost its objects, or that an older release or a lost cluster has left garbage
+//! without scheduling its deletion. Only a pass over all folders finds these, but an archive can be too large to list
+//! at once. The leader therefore reads a bounded part in each round, and saves its position in the raft log, from which
+//! the next leader continues.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,12 +15,12 @@ use kvkeep_core::{Error, ErrorKind, Result};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::census::Census;
-use crate::decide::FolderStep;
+use crate::folder_gc::{FolderGc, FolderVisit, MAX_VISITS, background_visits};
+use crate::log_records::{SingleRecord, TombstoneCause, update};
 use crate::ownership::Ownership;
 use crate::ports::{Ports, is_shared};
-use crate::records::{SingleRecord, TombstoneCause, update};
-use crate::upkeep::{FolderVisit, MAX_VISITS, Upkeep, background_visits};
+use crate::receipt_counter::ReceiptCounter;
+use crate::rules::FolderStep;
 
 /// Maximum number of pages that one round scans.
 const MAX_PAGES: usize = 4;
@@ -43,7 +47,7 @@ pub struct ArchiveTotals {
 }
 
 impl ArchiveTotals {
-    /// Adds the objects of some folders, or of the whole inventory. Blocks.
+    /// Adds the objects of some folders, or of the whole inventory. Blocks the calling thread.
     fn add(&mut self, archive: &Archive, page: Option<&ArchivePage>) {
         let (totals, ids): (InventoryTotals, Vec<_>) = {
             let inventory = archive.inventory();
@@ -79,7 +83,7 @@ pub struct ScanProgress {
     pub running: ArchiveTotals,
     /// The sums over the last whole pass.
     last: ArchiveTotals,
-    /// The end of that pass, in milliseconds since 1970. 0: there was none.
+    /// When the last whole pass ended, in milliseconds since 1970, or 0 if there was none.
     pub ended_ms: u64,
 }
 
@@ -95,12 +99,12 @@ impl ScanProgress {
     }
 }
 
-/// See the module.
+/// Walks through the archive page by page, to find lost sessions and garbage and to sum up its contents.
 pub struct Scan {
     ports: Ports,
     ownership: Arc<Ownership>,
-    upkeep: Arc<Upkeep>,
-    census: Arc<Census>,
+    folder_gc: Arc<FolderGc>,
+    receipt_counter: Arc<ReceiptCounter>,
     /// The folders that had only keys in the last listing, and since when.
     only_keys: Mutex<BTreeMap<Scope, Instant>>,
     /// The mark of a deletion after which the search for old ones continues.
@@ -111,23 +115,23 @@ impl Scan {
     pub(crate) fn new(
         ports: &Ports,
         ownership: &Arc<Ownership>,
-        upkeep: &Arc<Upkeep>,
-        census: &Arc<Census>,
+        folder_gc: &Arc<FolderGc>,
+        receipt_counter: &Arc<ReceiptCounter>,
     ) -> Arc<Self> {
         let ownership = Arc::clone(ownership);
-        let upkeep = Arc::clone(upkeep);
-        let census = Arc::clone(census);
+        let folder_gc = Arc::clone(folder_gc);
+        let receipt_counter = Arc::clone(receipt_counter);
         Arc::new(Self {
             ports: ports.clone(),
             ownership,
-            upkeep,
-            census,
+            folder_gc,
+            receipt_counter,
             only_keys: Mutex::default(),
             last_mark: Mutex::default(),
         })
     }
 
-    /// Returns the sums over the archive. Blocks.
+    /// Returns the sums over the archive. Blocks the calling thread.
     pub fn totals(&self) -> ArchiveTotals {
         let mut known = ArchiveTotals::default();
         known.add(&self.ports.archive, None);
@@ -184,15 +188,15 @@ impl Scan {
         let progress =
             Some(progress).filter(|progress| progress.is_large || !progress.after.is_empty()).unwrap_or_default();
         update(ports, |stored: &mut ScanProgress| stored.clone_from(&progress)).await?;
-        let lost = self.census.lost_folders();
+        let lost = self.receipt_counter.lost_folders();
         let some = lost.iter().cycle().skip(ports.new_uid() as usize % lost.len().max(1)).take(RECHECKED_FOLDERS);
-        some.for_each(|folder| self.upkeep.visit_soon(*folder, None));
+        some.for_each(|folder| self.folder_gc.visit_soon(*folder, None));
         if archive.config.keep_deletions_ms > 0 && self.ownership.may_delete_by_age() {
             let before_ms = self.ownership.passed_ms().saturating_sub(archive.config.keep_deletions_ms);
             let after = self.last_mark.lock().clone();
             *self.last_mark.lock() = archive.marks.forget_deletions(before_ms, after).await?;
         }
-        self.census.count().await.and(tidied)
+        self.receipt_counter.count().await.and(tidied)
     }
 
     /// Visits those folders of the page after a folder for whose likely step `is_wanted` is true.
@@ -205,16 +209,16 @@ impl Scan {
     ) -> Result<Vec<(Scope, FolderVisit)>> {
         let archive = &self.ports.archive;
         let (receipts, _) = archive.marks.receipts_between(after, page.next, page.folders.len() + MAX_RECEIPTS).await?;
-        let lost: BTreeSet<_> = self.census.lost_folders().into_iter().collect();
+        let lost: BTreeSet<_> = self.receipt_counter.lost_folders().into_iter().collect();
         let mut folders: BTreeSet<_> =
             page.folders.iter().copied().chain(receipts.iter().map(|receipt| receipt.copy.scope())).collect();
         folders.retain(|folder| {
-            let step = || self.upkeep.likely_step(&archive.glance(*folder, &receipts));
+            let step = || self.folder_gc.likely_step(&archive.glance(*folder, &receipts));
             folder.session != Some(NameHash::PREFIXES)
                 && !archive.is_deleted(*folder)
                 && is_wanted(step(), lost.contains(folder))
         });
-        let visit = |folder| async move { Ok((folder, self.upkeep.visit(folder, None, urgency).await?)) };
+        let visit = |folder| async move { Ok((folder, self.folder_gc.visit(folder, None, urgency).await?)) };
         stream::iter(folders)
             .map(visit)
             .buffered(if urgency == Urgency::Client { 4 * MAX_VISITS } else { background_visits(&self.ports) })
@@ -254,8 +258,13 @@ impl Scan {
             ErrorKind::Corrupt,
             "the newest state of its session is lost, or the cluster's session has diverged from it",
         );
-        let mut all: BTreeMap<_, _> =
-            self.census.lost_folders().into_iter().filter(is_in_page).map(|folder| (folder, why.clone())).collect();
+        let mut all: BTreeMap<_, _> = self
+            .receipt_counter
+            .lost_folders()
+            .into_iter()
+            .filter(is_in_page)
+            .map(|folder| (folder, why.clone()))
+            .collect();
         all.extend(visits.into_iter().filter_map(|(folder, visit)| Some((folder, visit.lost?))));
         Ok(all.into_iter().collect())
     }
@@ -269,19 +278,19 @@ impl Scan {
                 .read_page(PageRequest { namespace: None, after: None, objects, urgency: Urgency::Operator })
                 .await?;
             self.find_lost(&page, None).await?;
-            self.census.count().await
+            self.receipt_counter.count().await
         };
         self.ports.runtime().timeout(SHORT_SEARCH, Box::pin(search)).await;
-        self.census.lost()
+        self.receipt_counter.lost()
     }
 
     async fn delete_prefixes(&self, folders: &[Scope]) -> Result<Vec<ObjectName>> {
-        let upkeep = Arc::clone(&self.upkeep);
+        let folder_gc = Arc::clone(&self.folder_gc);
         let grace_ms = self.ports.config().grace_ms();
         let folders: Vec<_> =
             folders.iter().copied().filter(|folder| folder.session == Some(NameHash::PREFIXES)).collect();
         let search =
-            move || folders.into_iter().flat_map(|folder| upkeep.unneeded(folder, grace_ms)).collect::<Vec<_>>();
+            move || folders.into_iter().flat_map(|folder| folder_gc.unneeded(folder, grace_ms)).collect::<Vec<_>>();
         let names = self.ports.runtime().blocking(search).await?;
         self.ports.archive.delete(&names).await.map(|()| names)
     }

@@ -1,4 +1,10 @@
-//! The decisions. Each takes one session, its folder and the time as values, and returns the next step.
+//! The rules for what is uploaded to the archive, and what is deleted from it.
+//!
+//! A wrong decision can destroy the last copy of a session, so the rules are kept apart from the requests that carry
+//! them out. Each is a pure function of a session, the contents of its folder and the time.
+//!
+//! [`next_step`] says what a session of the cluster needs, and [`freshness`] whether the session or its copy is newer.
+//! [`folder_step`] says what to expire or clean up in a folder, and [`next_due_ms`] when to look at that folder again.
 
 use kvkeep_archive::{ArchiveSection, ArchivedSession, CopyId, Inventory, ObjectName, SessionCopy, SessionFolder};
 use kvkeep_core::session::{Session, SessionRevision};
@@ -18,7 +24,7 @@ pub(crate) fn wants_blocks(config: &ArchiveSection, session: &Session, tokens_pe
 pub(crate) struct ActiveSession<'a> {
     pub session: &'a Session,
     pub id: CopyId,
-    pub is_in_doubt: bool,
+    pub is_unverified: bool,
     /// It has blocks of the current weights, and [`wants_blocks`].
     pub wants_blocks: bool,
     /// An operator has dropped the blocks that were archived until this time.
@@ -28,7 +34,7 @@ pub(crate) struct ActiveSession<'a> {
 /// The next step for a session of the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SessionStep {
-    /// Find out its [`standing`].
+    /// Compare the session with its copy, to find out which is newer.
     Compare,
     /// Upload its properties and token ids, with its blocks if they are wanted.
     UploadState,
@@ -36,7 +42,7 @@ pub(crate) enum SessionStep {
     UploadBlocks,
     /// Record in the log that the archive has it.
     Report,
-    /// It can leave.
+    /// Nothing is left to do, so the session may leave the cluster.
     Rest,
 }
 
@@ -46,7 +52,7 @@ pub(crate) fn next_step(active: &ActiveSession<'_>, objects: &Inventory) -> (Ses
     let copy = objects.copy(active.id);
     let after_ms = copy.as_ref().map_or(0, |copy| copy.last.name.written_ms);
     let step = match &copy {
-        _ if active.is_in_doubt => SessionStep::Compare,
+        _ if active.is_unverified => SessionStep::Compare,
         Some(copy) if is_ahead(copy, session) => SessionStep::Compare,
         // The refusal may end soon, so only a change is worth new objects.
         _ if session.residence.is_archived && objects.check_accessible(id.scope(), Some(id.uid), after_ms).is_err() => {
@@ -75,7 +81,7 @@ fn has_dropped_blocks(copy: &SessionCopy, dropped_ms: u64) -> bool {
 
 /// How a session of the cluster relates to its folder.
 #[derive(Debug)]
-pub(crate) enum Standing {
+pub(crate) enum Freshness {
     /// It descends from its copy, or has none.
     Continues,
     /// It was deleted, and a backup has brought it back.
@@ -86,15 +92,16 @@ pub(crate) enum Standing {
     Unproven(SessionCopy),
 }
 
-/// `may_be_continued`: another cluster, or this one after its backup, has had the archive since the last change of the session.
+/// Returns how a session relates to the copies in its folder. `may_be_continued` means that another cluster, or this
+/// one after its backup, has owned the archive since the session last changed.
 ///
 /// # Errors
 /// If the folder may have had a later state that cannot be read.
-pub(crate) fn standing(session: &Session, folder: &SessionFolder, may_be_continued: bool) -> Result<Standing> {
+pub(crate) fn freshness(session: &Session, folder: &SessionFolder, may_be_continued: bool) -> Result<Freshness> {
     let objects = &folder.objects;
     let own = folder.copy_id(session.uid);
     if folder.deleted.contains(&session.uid) {
-        return Ok(Standing::Deleted);
+        return Ok(Freshness::Deleted);
     }
     // A restore or a repair since the backup can have given the session another uid.
     let is_successor = |id: &CopyId| {
@@ -121,9 +128,9 @@ pub(crate) fn standing(session: &Session, folder: &SessionFolder, may_be_continu
         || session.residence.blocks_left
         || objects.states(own).any(|(_, state)| state.is_state_of(session));
     Ok(match objects.copy(id) {
-        Some(copy) if is_ahead(&copy, session) && was_uploaded => Standing::Behind(copy),
-        Some(copy) if is_ahead(&copy, session) || (may_be_continued && !was_uploaded) => Standing::Unproven(copy),
-        _ => Standing::Continues,
+        Some(copy) if is_ahead(&copy, session) && was_uploaded => Freshness::Behind(copy),
+        Some(copy) if is_ahead(&copy, session) || (may_be_continued && !was_uploaded) => Freshness::Unproven(copy),
+        _ => Freshness::Continues,
     })
 }
 
@@ -149,7 +156,7 @@ pub(crate) struct FolderFacts {
     pub expired: Option<SessionRevision>,
     /// A time before the listing, on the clocks of both the node and the storage.
     pub now_ms: u64,
-    /// The same on the storage's clock alone.
+    /// A time before the listing, on the storage's clock alone.
     pub storage_ms: u64,
     pub grace_ms: u64,
     pub may_delete_by_age: bool,

@@ -1,5 +1,9 @@
-//! The regular listing on every node. It is a cache: it has the whole archive only up to `archive.listed_objects`, and no step for a
-//! session depends on it. It lets lookups find blocks, new sessions do without requests, and deletions find the branches of release 0.2.0.
+//! Keeps a recent listing of the archive on every node.
+//!
+//! A request to object storage is too slow for every lookup. With a cached listing, lookups find archived blocks, new
+//! sessions open without a request, and deletions find the branches that release 0.2.0 has archived.
+//!
+//! The listing covers the whole archive only up to `archive.listed_objects`, so no step for a session depends on it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,13 +16,13 @@ use kvkeep_core::reserved_names::is_private;
 use kvkeep_core::session::{SessionId, SessionName};
 use parking_lot::Mutex;
 
+use crate::folder_gc::MAX_VISITS;
+use crate::incremental_scan::{ScanProgress, prefix_folders};
 use crate::locator::{Locator, UsedNames};
+use crate::log_records::SingleRecord as _;
 use crate::ownership::Ownership;
 use crate::ports::{LifecycleEvent, Ports};
-use crate::records::SingleRecord as _;
-use crate::scan::{ScanProgress, prefix_folders};
-use crate::sweeper::Sweeper;
-use crate::upkeep::MAX_VISITS;
+use crate::tombstone_gc::TombstoneGc;
 
 /// Time between two checks whether the archive was read.
 const LISTING_POLL: Duration = Duration::from_millis(20);
@@ -32,12 +36,12 @@ type ByPrefix = BTreeMap<(NameHash, String), BTreeSet<SessionId>>;
 /// Namespaces with their tenants.
 type ByTenant = BTreeSet<(String, NameHash)>;
 
-/// See the module.
-pub struct Survey {
+/// Lists the archive at regular intervals, and answers questions from the last listing.
+pub struct ListingCache {
     ports: Ports,
     ownership: Arc<Ownership>,
     locator: Arc<Locator>,
-    sweeper: Arc<Sweeper>,
+    tombstone_gc: Arc<TombstoneGc>,
     started: Instant,
     /// The start of the last listing, and its branches.
     last: Mutex<Option<(Instant, ByPrefix)>>,
@@ -45,21 +49,21 @@ pub struct Survey {
     former: tokio::sync::Mutex<(Option<u64>, ByTenant)>,
 }
 
-impl Survey {
+impl ListingCache {
     pub(crate) fn new(
         ports: &Ports,
         ownership: &Arc<Ownership>,
         locator: &Arc<Locator>,
-        sweeper: &Arc<Sweeper>,
+        tombstone_gc: &Arc<TombstoneGc>,
     ) -> Arc<Self> {
         let ownership = Arc::clone(ownership);
         let locator = Arc::clone(locator);
-        let sweeper = Arc::clone(sweeper);
+        let tombstone_gc = Arc::clone(tombstone_gc);
         Arc::new(Self {
             ports: ports.clone(),
             ownership,
             locator,
-            sweeper,
+            tombstone_gc,
             started: ports.runtime().now(),
             last: Mutex::default(),
             former: Default::default(),
@@ -91,7 +95,7 @@ impl Survey {
         let alone_since_ms = self.ownership.alone_since_ms().filter(|_| is_known);
         let since = ports.log.table().last_departure();
         // A tombstone that has ended must not hide its folder from this listing.
-        let tombstones = self.sweeper.follow_cluster().await?;
+        let tombstones = self.tombstone_gc.follow_cluster().await?;
         let Some(page) = (if ScanProgress::read(ports).is_large { None } else { archive.refresh_all().await? }) else {
             archive.give_up_completeness();
             *self.locator.used_names.lock() = None;
@@ -180,7 +184,8 @@ impl Survey {
             .collect())
     }
 
-    /// Removes the folders of idle sessions from the inventory, unless it has the whole archive. Blocks.
+    /// Removes the folders of idle sessions from the inventory, unless it has the whole archive. Blocks the calling
+    /// thread.
     pub(crate) fn forget_idle(&self) {
         let Ports { archive, log, .. } = &self.ports;
         archive.forget_unused(|copy, id| {

@@ -1,7 +1,12 @@
-//! Notices idle sessions that have vanished from the archive.
+//! Detects idle sessions that have vanished from the archive.
 //!
-//! A receipt without its objects names the folder. If the receipts vanish too, as under a lifecycle rule, only their number shows it. The
-//! log keeps a lower bound for that number: it grows after a receipt is written, and shrinks before one is deleted.
+//! The cluster keeps no record of an idle session, so one whose objects were deleted by accident would look as if it
+//! had never existed. Every session that leaves therefore gets a *receipt*, an empty object outside its folder. A
+//! receipt without the session's objects identifies a lost session.
+//!
+//! If the receipts vanish too, for example under a bucket's lifecycle rule, only their number reveals the loss. The
+//! raft log keeps a lower bound for that number, which grows after a receipt is written and shrinks before one is
+//! deleted. This module counts the receipts, and compares the result with the bound.
 
 use std::sync::Arc;
 
@@ -9,9 +14,9 @@ use kvkeep_archive::{Precaution, Receipt, Scope, Urgency};
 use kvkeep_core::Result;
 use serde::{Deserialize, Serialize};
 
+use crate::log_records::{LostFolder, SingleRecord, update};
 use crate::ownership::{OwnerRecord, Ownership};
 use crate::ports::Ports;
-use crate::records::{LostFolder, SingleRecord, update};
 
 /// Maximum number of listings in one round. The next one continues the count.
 const MAX_PAGES: usize = 64;
@@ -22,11 +27,12 @@ const MAX_LOST: usize = 65_536;
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 struct ReceiptCounts {
-    /// The term of ownership to which the next three belong. Nobody knows what a former owner has deleted.
+    /// The term of ownership to which `added`, `removed` and `missing` belong. They do not carry over, because nobody
+    /// knows what a former owner has deleted.
     claim: u64,
     added: u64,
     removed: u64,
-    /// Two counts in a row have lacked so many.
+    /// The number of receipts that were missing in two consecutive counts.
     missing: u64,
     missing_in_former_terms: u64,
 }
@@ -38,7 +44,7 @@ impl SingleRecord for ReceiptCounts {
 /// A count that has begun.
 struct RunningCount {
     before: ReceiptCounts,
-    /// See [`Census::removing`].
+    /// The number of folders whose receipts were being deleted when the count began.
     removing: u64,
     /// Whoever has written a receipt before this time has added it to the counts, or never will.
     settled_ms: u64,
@@ -47,8 +53,8 @@ struct RunningCount {
     settled: u64,
 }
 
-/// See the module.
-pub struct Census {
+/// Counts the receipts in the archive, and records which idle sessions are lost.
+pub struct ReceiptCounter {
     ports: Ports,
     ownership: Arc<Ownership>,
     /// The running count, and how many the last one has lacked.
@@ -58,7 +64,7 @@ pub struct Census {
     removing: Arc<()>,
 }
 
-impl Census {
+impl ReceiptCounter {
     pub(crate) fn new(ports: &Ports, ownership: &Arc<Ownership>) -> Arc<Self> {
         Arc::new(Self {
             ports: ports.clone(),

@@ -1,7 +1,12 @@
-//! The sessions that may be older than their archived copy. No call reaches them before they are compared.
+//! Tracks the sessions that may be older than their archived copy.
 //!
-//! A cluster can continue from a backup only through a restart, and another one can write only between two takeovers. At these moments,
-//! a node notes the revision of every session. If one has changed since, another node has compared it.
+//! The archive can be ahead of the cluster if the cluster was restored from a backup, or if another cluster has owned
+//! the archive in the meantime. Serving such a session would silently rewind its conversation. It therefore counts as
+//! *unverified*, and no call reaches it until it has been compared with its copy.
+//!
+//! A backup takes effect only through a restart, and another cluster can write only between two takeovers. At these
+//! moments, a node notes the revision of every session. If a revision has changed since, another node has already
+//! compared that session.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,20 +22,20 @@ use crate::ports::Ports;
 pub(crate) const VANISHING_MS: u64 = 0;
 
 struct NotedSessions {
-    /// The value of [`Ownership::alone_since_ms`] at that moment.
+    /// The value of [`Ownership::alone_since_ms`] when the revisions were noted.
     alone_since_ms: Option<u64>,
     revisions: BTreeMap<SessionName, SessionRevision>,
 }
 
-/// See the module.
-pub(crate) struct Doubts {
+/// The sessions that must be compared with their archived copy before a call may use them.
+pub(crate) struct UnverifiedSessions {
     ports: Ports,
     ownership: Arc<Ownership>,
     noted: Mutex<Option<NotedSessions>>,
     noting: tokio::sync::Mutex<()>,
 }
 
-impl Doubts {
+impl UnverifiedSessions {
     pub fn new(ports: &Ports, ownership: &Arc<Ownership>) -> Arc<Self> {
         Arc::new(Self {
             ports: ports.clone(),
@@ -64,7 +69,7 @@ impl Doubts {
     }
 
     /// Returns whether a session must be compared. While another cluster can write, every one that the archive has must be.
-    pub fn include(&self, name: &SessionName, session: &Session) -> bool {
+    pub fn contains(&self, name: &SessionName, session: &Session) -> bool {
         let now = self.ownership.alone_since_ms();
         let noted = self.noted.lock();
         let Some(noted) =
@@ -82,14 +87,14 @@ impl Doubts {
         }
     }
 
-    /// Ends the doubt about a session, unless the owner has changed since [`Self::begin`] returned this value.
-    pub fn end(&self, name: &SessionName, alone_since_ms: Option<u64>) {
+    /// Marks a session as verified, unless the owner has changed since [`Self::begin`] returned `alone_since_ms`.
+    pub fn mark_verified(&self, name: &SessionName, alone_since_ms: Option<u64>) {
         if let Some(noted) = self.noted.lock().as_mut().filter(|noted| noted.alone_since_ms == alone_since_ms) {
             noted.revisions.remove(name);
         }
     }
 
-    /// Treats a session like one of the start.
+    /// Marks a session as unverified for as long as it has this revision.
     pub fn add(&self, name: &SessionName, revision: SessionRevision) {
         if let Some(noted) = &mut *self.noted.lock() {
             noted.revisions.insert(name.clone(), revision);
@@ -101,12 +106,12 @@ impl Doubts {
         self.noted.lock().iter().flat_map(|noted| noted.revisions.keys()).take(most).cloned().collect()
     }
 
-    /// Frees the memory for the sessions that have changed or left. Blocks.
+    /// Frees the memory for the sessions that have changed or left. Blocks the calling thread.
     pub fn forget_ended(&self) {
         let alone_since_ms = self.ownership.alone_since_ms();
         for name in self.names(usize::MAX) {
-            if self.ports.stored(&name).is_none_or(|session| !self.include(&name, &session)) {
-                self.end(&name, alone_since_ms);
+            if self.ports.stored(&name).is_none_or(|session| !self.contains(&name, &session)) {
+                self.mark_verified(&name, alone_since_ms);
             }
         }
     }

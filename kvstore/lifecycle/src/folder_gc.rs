@@ -1,4 +1,10 @@
-//! Takes the steps that [`folder_step`] decides for a folder. Reminders in the archive say when one is due, so expiry needs no scan.
+//! Expires archived sessions, and collects the garbage in their folders.
+//!
+//! Copies outlive their time to live, later uploads make objects obsolete, and crashes leave unfinished uploads behind.
+//! A *visit* reads one folder, and takes the steps that [`folder_step`] decides for it.
+//!
+//! Searching a large archive for such folders would take too long. Instead, empty objects whose names sort by time, the
+//! *reminders*, say when a folder is due.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,14 +19,14 @@ use kvkeep_core::Result;
 use kvkeep_core::session::{SessionCommand, SessionName, SessionOutcome, SessionRevision};
 use parking_lot::Mutex;
 
-use crate::builder::damaged_copy;
-use crate::census::Census;
-use crate::decide::{FolderFacts, FolderStep, ended_copies, folder_step, next_due_ms};
 use crate::locator::Locator;
+use crate::log_records::{Tombstone, TombstoneCause};
 use crate::ownership::Ownership;
 use crate::ports::{LifecycleEvent, Ports};
-use crate::records::{Tombstone, TombstoneCause};
-use crate::text::{TextReader, span_of};
+use crate::receipt_counter::ReceiptCounter;
+use crate::rules::{FolderFacts, FolderStep, ended_copies, folder_step, next_due_ms};
+use crate::session_builder::damaged_copy;
+use crate::token_spans::{TokenReader, span_of};
 
 /// Maximum number of steps in one visit.
 const MAX_STEPS: usize = 16;
@@ -44,32 +50,32 @@ pub(crate) struct FolderVisit {
     due_ms: Option<u64>,
 }
 
-/// See the module.
-pub struct Upkeep {
+/// Visits folders, and deletes what has expired or is no longer needed in them.
+pub struct FolderGc {
     ports: Ports,
     ownership: Arc<Ownership>,
     locator: Arc<Locator>,
-    census: Arc<Census>,
+    receipt_counter: Arc<ReceiptCounter>,
     waiting: Mutex<BTreeMap<Scope, Option<ExpiredSession>>>,
     /// The newest object of each upload that seems abandoned, and since when.
     abandoned: Mutex<BTreeMap<Scope, (ObjectName, Instant)>>,
 }
 
-impl Upkeep {
+impl FolderGc {
     pub(crate) fn new(
         ports: &Ports,
         ownership: &Arc<Ownership>,
         locator: &Arc<Locator>,
-        census: &Arc<Census>,
+        receipt_counter: &Arc<ReceiptCounter>,
     ) -> Arc<Self> {
         let ownership = Arc::clone(ownership);
         let locator = Arc::clone(locator);
-        let census = Arc::clone(census);
+        let receipt_counter = Arc::clone(receipt_counter);
         Arc::new(Self {
             ports: ports.clone(),
             ownership,
             locator,
-            census,
+            receipt_counter,
             waiting: Mutex::default(),
             abandoned: Mutex::default(),
         })
@@ -193,7 +199,7 @@ impl Upkeep {
                 FolderStep::Lost(_) if !std::mem::replace(&mut seems_lost, true) => {}
                 FolderStep::Lost(why) => {
                     let why = name.into_iter().fold(why, |why, name| why.with("session", name.id));
-                    return self.census.set_lost(scope, true).await.map(|()| FolderVisit {
+                    return self.receipt_counter.set_lost(scope, true).await.map(|()| FolderVisit {
                         lost: Some(why),
                         due_ms: None,
                         ..visit
@@ -201,10 +207,10 @@ impl Upkeep {
                 }
                 // A folder that has lost its receipt as well stays lost.
                 FolderStep::Rest if facts.in_use.is_some() || folder.uids().is_empty() => break,
-                FolderStep::Rest => return self.census.set_lost(scope, false).await.map(|()| visit),
+                FolderStep::Rest => return self.receipt_counter.set_lost(scope, false).await.map(|()| visit),
                 FolderStep::Clear => {
                     let receipts = folder.receipts.iter().filter(|receipt| folder.deleted.contains(&receipt.copy.uid));
-                    self.census.remove(&receipts.copied().collect::<Vec<_>>()).await?;
+                    self.receipt_counter.remove(&receipts.copied().collect::<Vec<_>>()).await?;
                     archive.delete(&folder.leftovers).await?;
                     visit.deleted.extend(folder.leftovers);
                 }
@@ -282,7 +288,7 @@ impl Upkeep {
         };
         let mut upload = ports.archive.upload(id, namespace.handle(), first, None).await?;
         written_ms.inspect(|ms| upload.backdate(*ms));
-        let mut text = TextReader::new(&ports.archive, copy);
+        let mut text = TokenReader::new(&ports.archive, copy);
         let mut previous = None;
         loop {
             let tokens = text.next().await?;

@@ -1,4 +1,6 @@
-//! The sessions for which a step has failed. Each waits before its next attempt, so that it does not hold up the others.
+//! Delays the next attempt for a session whose upload or repair has failed.
+//!
+//! Without a pause, a few sessions that always fail would hold up all others.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -12,9 +14,9 @@ use crate::ports::Ports;
 
 /// The time of the next attempt for each session, its uid, and its error.
 #[derive(Default)]
-pub(crate) struct SessionFailures(Mutex<BTreeMap<SessionName, (Instant, u64, Error)>>);
+pub(crate) struct SessionBackoff(Mutex<BTreeMap<SessionName, (Instant, u64, Error)>>);
 
-impl SessionFailures {
+impl SessionBackoff {
     /// Returns whether a session must wait.
     pub fn has(&self, archive: &Archive, name: &SessionName) -> bool {
         self.0.lock().get(name).is_some_and(|(until, ..)| archive.runtime.now() < *until)

@@ -12,9 +12,16 @@ import time
 
 from hosts import address
 
-HOSTS, BLOCK_BYTES, TOKENS_PER_BLOCK, BLOCKS, TURNS = range(3), 32 << 10, 256, 4, 4
-STORE_EVERY_S, LOAD_EVERY_S, TURN_EVERY_S = 0.05, 0.02, 0.1
-OLDEST_S, NEWEST_S = 3, 0.5
+HOSTS = range(3)
+BLOCK_BYTES = 32 << 10
+TOKENS_PER_BLOCK = 256
+BLOCKS = 4
+TURNS = 4
+STORE_EVERY_S = 0.05
+LOAD_EVERY_S = 0.02
+TURN_EVERY_S = 0.1
+OLDEST_S = 3
+NEWEST_S = 0.5
 """The age of the prompts that are loaded."""
 
 
@@ -27,7 +34,8 @@ class KvKeep:
         from host_engine import Engine
 
         self.engine = Engine(endpoint, token, BLOCK_BYTES, TOKENS_PER_BLOCK)
-        self.get, self.sessions = self.engine.get, self.engine.namespace.sessions
+        self.get = self.engine.get
+        self.sessions = self.engine.namespace.sessions
 
     def put(self, keys, first=0):
         return self.engine.put(keys, first).all_kept
@@ -53,7 +61,8 @@ class Mooncake:
     def __init__(self, host, master, _token):
         from mooncake.store import MooncakeDistributedStore, ReplicateConfig
 
-        self.store, self.copies = MooncakeDistributedStore(), {count: ReplicateConfig() for count in (1, 2)}
+        self.store = MooncakeDistributedStore()
+        self.copies = {count: ReplicateConfig() for count in (1, 2)}
         for count, config in self.copies.items():
             config.replica_num = count
         assert self.store.setup(f"{address(host)}:7100", "P2PHANDSHAKE", 256 << 20, 64 << 20, "tcp", "", master) == 0
@@ -85,8 +94,13 @@ class Mooncake:
 
 class Traffic:
     def __init__(self, store, host, start, end):
-        self.store, self.host, self.start, self.end = store, host, start, end
-        self.draw, self.conversation, self.blocks = random.Random(host), 0, 0
+        self.store = store
+        self.host = host
+        self.start = start
+        self.end = end
+        self.draw = random.Random(host)
+        self.conversation = 0
+        self.blocks = 0
 
     def timed(self, kind, function, *arguments, **fields):
         began = time.monotonic()
@@ -117,9 +131,11 @@ class Traffic:
             self.timed("get", self.store.get, keys[:found], source=source, name=name)
 
     def converse(self):
-        name, blocks = f"chat-{self.host}-{self.conversation}", self.blocks + BLOCKS
+        name = f"chat-{self.host}-{self.conversation}"
+        blocks = self.blocks + BLOCKS
         if self.timed("turn", self.store.turn, name, keys_of(name, blocks), self.blocks, name=name, blocks=blocks):
-            self.conversation, self.blocks = self.conversation + (blocks == TURNS * BLOCKS), blocks % (TURNS * BLOCKS)
+            self.conversation = self.conversation + (blocks == TURNS * BLOCKS)
+            self.blocks = blocks % (TURNS * BLOCKS)
 
 
 def main(store, host, endpoint, token, start, end):

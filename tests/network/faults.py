@@ -14,7 +14,10 @@ from hosts import Hosts, address, shell
 from nodes import Nodes
 
 FAULTS = ("kill", "stop", "partition", "nothing arrives", "no connection arrives", "full disk")
-CONNECT_S, HEALTHY_S, FAULT_S, LAST_CALLS_S = 2, 10, 10, 20
+CONNECT_S = 2
+HEALTHY_S = 10
+FAULT_S = 10
+LAST_CALLS_S = 20
 MIN_LOADED = 0.75
 """The share of a healthy host's prompts that must be hits. On a busy machine, some lookups are late."""
 MIN_STORED = 0.5
@@ -51,7 +54,9 @@ def run_traffic(hosts, folder, python, arguments, fault, faulty, servers):
             engines.append(subprocess.Popen([*hosts.enter(host), *map(str, command)], stdout=calls, stderr=errors))
     time.sleep(begins - time.monotonic())
     begin_fault(fault, hosts, faulty, [engines[faulty], *servers], folder)
-    calls, faulty_since, unfinished = [], time.monotonic(), 0
+    calls = []
+    faulty_since = time.monotonic()
+    unfinished = 0
     for host in set(hosts.all) - {faulty}:
         try:
             engines[host].wait(max(0, begins + FAULT_S + LAST_CALLS_S - time.monotonic()))
@@ -113,7 +118,8 @@ def report(before, during, faulty):
 
 
 def of_kvkeep(places, fault, is_leader):
-    hosts, faulty = Hosts(places[1], [0, 0, 0]), 0 if is_leader else 2
+    hosts = Hosts(places[1], [0, 0, 0])
+    faulty = 0 if is_leader else 2
     nodes = Nodes(hosts, *places)
     if fault == "full disk":
         shell(f"mkdir {faulty}; mount -t tmpfs -o size=256M,mode=700 disk {faulty}", cwd=nodes.folder)
@@ -128,7 +134,8 @@ def of_kvkeep(places, fault, is_leader):
     assert not unfinished, f"{unfinished} engines hang"
     check_service(calls, since, set(hosts.all) - {faulty})
     sessions = {call["name"]: call["blocks"] for call in calls if call["kind"] == "turn" and call["result"]}
-    reader, lost = KvKeep(1, nodes.endpoint(1), nodes.token), []
+    reader = KvKeep(1, nodes.endpoint(1), nodes.token)
+    lost = []
     for name, blocks in sessions.items():
         with suppress(kvkeep.Error):
             reader.sessions.restore(name)
@@ -142,7 +149,8 @@ def of_kvkeep(places, fault, is_leader):
 
 def of_mooncake(places, fault, is_leader, environment):
     """The first host has Mooncake's only master."""
-    hosts, folder = Hosts(places[1], [0, 0, 0]), places[1]
+    hosts = Hosts(places[1], [0, 0, 0])
+    folder = places[1]
     program = next(environment.glob("lib/python*/site-packages/mooncake/mooncake_master"))
     flags = [f"--rpc_address={address(0)}", "--rpc_port=7070", "--metrics_host=127.0.0.1"]
     master = subprocess.Popen([*hosts.enter(0), program, *flags], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)

@@ -24,7 +24,8 @@ class Engine:
         return random.Random(key).randbytes(1024) * (self.block_bytes // 1024)
 
     def put(self, keys, first=0, **options):
-        parent, blocks = keys[first - 1] if first else None, list(map(self.payload, keys[first:]))
+        parent = keys[first - 1] if first else None
+        blocks = list(map(self.payload, keys[first:]))
         return self.namespace.put_from(keys[first:], blocks, parent=parent, first_block=first, **options)
 
     def get(self, keys, **options):

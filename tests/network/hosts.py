@@ -40,7 +40,10 @@ class Hosts:
 
     def _slow_bridge(self, folder, host, delay_ms):
         """Returns a bridge that reaches the network through `wirefilter`, because not every kernel has netem."""
-        bridge, near, far, socket = f"slow{host}", f"near{host}", f"far{host}", folder / f"switch{host}"
+        bridge = f"slow{host}"
+        near = f"near{host}"
+        far = f"far{host}"
+        socket = folder / f"switch{host}"
         shell(f"""ip link add {bridge} type bridge; ip link set {bridge} up
             ip tuntap add {near} mode tap; ip link set {near} master {bridge} up
             ip tuntap add {far} mode tap; ip link set {far} master network up""")

@@ -16,8 +16,10 @@ from nodes import Nodes
 from testbed.minio import Minio
 
 HOSTS = range(3)
-BLOCK_BYTES, TOKENS_PER_BLOCK = 4 << 10, 16
-CLIENTS, FAULT_SECONDS = 12, 12
+BLOCK_BYTES = 4 << 10
+TOKENS_PER_BLOCK = 16
+CLIENTS = 12
+FAULT_SECONDS = 12
 S3 = "10.77.0.200"
 SETTINGS = """
 [archive]
@@ -40,26 +42,32 @@ class Client:
     """The only user of its sessions, so it knows what each may contain. A call without an answer can take effect at any later time."""
 
     def __init__(self, seed, engines):
-        self.draw, self.engines, self.seed = random.Random(seed), engines, seed
+        self.draw = random.Random(seed)
+        self.engines = engines
+        self.seed = seed
         self.lengths = {}
         """The acknowledged and the attempted number of blocks of each session."""
-        self.in_doubt, self.deleted = set(), set()
-        self.appends, self.failures, self.violations = 0, [], []
+        self.maybe_deleted = set()
+        self.deleted = set()
+        self.appends = 0
+        self.failures = []
+        self.violations = []
 
     def run(self, ended):
         name = None
         while not ended.wait(self.draw.choice([0.05, 1.3, 1.8, 2.4])):
-            if name is None or name in self.in_doubt | self.deleted:
+            if name is None or name in self.maybe_deleted | self.deleted:
                 name = f"{self.seed}-{len(self.lengths)}"
                 self.lengths[name] = None
-            engine, action = self.draw.choice(self.engines), self.draw.random()
+            engine = self.draw.choice(self.engines)
+            action = self.draw.random()
             try:
                 if action < 0.6 or self.lengths[name] is None:
                     self.append(engine, name)
                 elif action < 0.9:
                     self.check(engine, self.draw.choice(list(self.lengths)), with_blocks=False)
                 else:
-                    self.in_doubt.add(name)
+                    self.maybe_deleted.add(name)
                     engine.namespace.sessions.delete(name)
                     self.deleted.add(name)
             except kvkeep.Error as error:
@@ -72,7 +80,8 @@ class Client:
             self.violations.append(f"{name} opens with {session.blocks} of {least} blocks, created: {created}")
         first = session.blocks
         self.lengths[name] = (first, max(most, first + 1))
-        keys, token = keys_of(name, first + 1), first * TOKENS_PER_BLOCK
+        keys = keys_of(name, first + 1)
+        token = first * TOKENS_PER_BLOCK
         engine.put(keys, first)
         ids = tokens_of(name, first + 1)[token:]
         engine.namespace.sessions.append(name, keys[first:], from_block=first, token_ids=ids, from_token=token)
@@ -86,7 +95,7 @@ class Client:
         except kvkeep.Error as error:
             if error.kind != "unknown_session":
                 raise
-            if self.lengths[name] and name not in self.in_doubt:
+            if self.lengths[name] and name not in self.maybe_deleted:
                 self.violations.append(f"{name} is lost")
             return
         blocks = len(ids) // TOKENS_PER_BLOCK
@@ -95,7 +104,7 @@ class Client:
             self.violations.append(f"{name} has returned after its deletion")
         elif ids != tokens_of(name, blocks) or blocks > most:
             self.violations.append(f"{name} has wrong token ids")
-        elif with_blocks and name not in self.in_doubt:
+        elif with_blocks and name not in self.maybe_deleted:
             # Before the faults have ended, the nodes with the token ids can be away.
             sessions.restore(name)
             if blocks < least or engine.get(keys_of(name, blocks)) < blocks:
@@ -119,7 +128,8 @@ def moves(nodes, host):
 
 
 def run(seed, programs, folder, memory):
-    draw, hosts = random.Random(seed), Hosts(folder, [0] * len(HOSTS))
+    draw = random.Random(seed)
+    hosts = Hosts(folder, [0] * len(HOSTS))
     shell("ip link set lo up")
     s3 = Minio(memory / "s3", S3).start()
     settings = SETTINGS.format(listed_objects=draw.choice([1, 1, 10000]), idle_ms=draw.choice([1, 900]))
@@ -127,15 +137,20 @@ def run(seed, programs, folder, memory):
     nodes.start_all()
     options = {"deadline": 3, "liveness_timeout": 3}
     engines = [Engine(nodes.endpoint(host), nodes.token, BLOCK_BYTES, TOKENS_PER_BLOCK, **options) for host in HOSTS]
-    clients, ended = [Client(f"chat-{seed}-{number}", engines) for number in range(CLIENTS)], threading.Event()
+    clients = [Client(f"chat-{seed}-{number}", engines) for number in range(CLIENTS)]
+    ended = threading.Event()
     threads = [threading.Thread(target=client.run, args=(ended,), daemon=True) for client in clients]
     for thread in threads:
         thread.start()
     wait_until(lambda: any(moves(nodes, host)[0] for host in HOSTS), "sessions leave", pause=0.5)
 
-    counts, kills, partitions, end = [], 0, 0, time.monotonic() + FAULT_SECONDS
+    counts = []
+    kills = 0
+    partitions = 0
+    end = time.monotonic() + FAULT_SECONDS
     while time.monotonic() < end or not (kills and partitions):
-        host, pause = draw.choice(HOSTS), draw.uniform(0.3, 3)
+        host = draw.choice(HOSTS)
+        pause = draw.uniform(0.3, 3)
         if draw.random() < 0.5:
             victims = list(HOSTS) if draw.random() < 0.2 else [host]
             counts += [moves(nodes, victim) for victim in victims]

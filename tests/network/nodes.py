@@ -11,9 +11,13 @@ MAX_VOTERS = 5
 class Nodes:
     def __init__(self, hosts, programs, folder, memory, settings="", environment=None):
         """`settings`: the configuration file of all nodes."""
-        self.hosts, self.programs, self.folder, self.memory = hosts, programs, folder, memory
+        self.hosts = hosts
+        self.programs = programs
+        self.folder = folder
+        self.memory = memory
         (folder / "kvkeep.toml").write_text(settings)
-        self.servers, self.environment = {}, environment
+        self.servers = {}
+        self.environment = environment
         names = ",".join(f"IP:{address(host)}" for host in hosts.all)
         certificate = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
         script = f"""umask 077; openssl rand -hex 32 > secret

@@ -15,9 +15,14 @@ from hosts import TIMEOUT_S, Hosts, wait_until
 from nodes import Nodes
 
 HOSTS = range(3)
-BLOCK_BYTES, TOKENS_PER_BLOCK, BLOCKS_PER_TURN = 32 << 10, 512, 2
-DELAYS_MS, LOSS_PERCENT = (0, 6, 40), 5
-WRITERS_PER_HOST, MAX_TURNS, PROMPTS = 2, 3, 30
+BLOCK_BYTES = 32 << 10
+TOKENS_PER_BLOCK = 512
+BLOCKS_PER_TURN = 2
+DELAYS_MS = (0, 6, 40)
+LOSS_PERCENT = 5
+WRITERS_PER_HOST = 2
+MAX_TURNS = 3
+PROMPTS = 30
 MIN_SESSIONS = 20
 """The disk is not lost before this many sessions are acknowledged, so that a slow round proves something, too."""
 
@@ -34,10 +39,13 @@ def tokens_of(name, blocks):
 
 class Traffic:
     def __init__(self, seed, engines):
-        self.seed, self.engines, self.ended = seed, engines, threading.Event()
+        self.seed = seed
+        self.engines = engines
+        self.ended = threading.Event()
         self.acknowledged = {}
         """The number of blocks of each session."""
-        self.appends, self.failures = [], []
+        self.appends = []
+        self.failures = []
         for host, engine in enumerate(engines):
             for prompt in range(PROMPTS):
                 engine.put(keys_of(f"prompt-{host}-{prompt}", BLOCKS_PER_TURN))
@@ -53,7 +61,8 @@ class Traffic:
             self.engines[host].namespace.lookup(keys_of(f"prompt-{other}-{draw.randrange(PROMPTS)}", BLOCKS_PER_TURN))
 
     def write(self, writer):
-        draw, number = random.Random(f"{self.seed}/writer/{writer}"), 0
+        draw = random.Random(f"{self.seed}/writer/{writer}")
+        number = 0
         while not self.ended.wait(0.05):
             number += 1
             try:
@@ -65,7 +74,9 @@ class Traffic:
     def converse(self, name, host, draw):
         self.engines[host].namespace.sessions.open(name, durability="durable")
         for first in range(0, draw.randint(1, MAX_TURNS) * BLOCKS_PER_TURN, BLOCKS_PER_TURN):
-            engine, blocks, token = self.engines[host], first + BLOCKS_PER_TURN, first * TOKENS_PER_BLOCK
+            engine = self.engines[host]
+            blocks = first + BLOCKS_PER_TURN
+            token = first * TOKENS_PER_BLOCK
             keys = keys_of(name, blocks)
             engine.put(keys, first)
             token_ids = tokens_of(name, blocks)[token:]
@@ -80,7 +91,8 @@ class Traffic:
 
 def is_whole(engine, name, blocks):
     """Whether all acknowledged blocks and token ids can be read. Wrong ones are an error."""
-    keys, tokens = keys_of(name, blocks), list(tokens_of(name, blocks))
+    keys = keys_of(name, blocks)
+    tokens = list(tokens_of(name, blocks))
     with suppress(kvkeep.Error):
         engine.namespace.sessions.restore(name)
         ids = list(engine.namespace.sessions.tokens(name, count=len(tokens)).ids)
@@ -91,7 +103,8 @@ def is_whole(engine, name, blocks):
 
 
 def run(seed, programs, folder, memory):
-    draw, delay_ms = random.Random(seed), DELAYS_MS[seed % len(DELAYS_MS)]
+    draw = random.Random(seed)
+    delay_ms = DELAYS_MS[seed % len(DELAYS_MS)]
     slow = draw.sample(HOSTS, draw.randint(1, len(HOSTS)))
     hosts = Hosts(folder, [delay_ms * (host in slow) for host in HOSTS])
     nodes = Nodes(hosts, programs, folder, memory)
@@ -114,7 +127,8 @@ def run(seed, programs, folder, memory):
         nodes.start(host)
     reader = draw.choice(others)
     wait_until(lambda: nodes.status(reader).get("state") == "degraded", "the others have a majority")
-    engine, acknowledged = connect(nodes, reader), dict(traffic.acknowledged)
+    engine = connect(nodes, reader)
+    acknowledged = dict(traffic.acknowledged)
     lost = list(acknowledged)
     # A read can miss while the nodes find each other again.
     for pause in (0, 2, 5):

@@ -11,7 +11,8 @@ from nodes import Nodes
 
 TRACES = {"agents": ("agentic_coding", 6000, 600), "chat": ("mooncake_chat", 0, 2000)}
 """The file, the first request and the number of requests."""
-NODE_MIB, TOKENS_PER_BLOCK = 64, 512
+NODE_MIB = 64
+TOKENS_PER_BLOCK = 512
 BLOCK_KIB = {("agents", 3): 64, ("chat", 3): 32, ("agents", 7): 76, ("chat", 7): 76}
 MIN_RATIO = {"agents": 0.86, "chat": 0.92}
 """The share of the large node's hits that the cluster must reach. docs/benchmarks.md has the usual ratios."""
@@ -25,9 +26,12 @@ def replay(nodes, requests, block_bytes):
         Engine(nodes.endpoint(host), nodes.token, block_bytes, TOKENS_PER_BLOCK, liveness_timeout=10)
         for host in nodes.processes
     ]
-    loaded, ended = 0, {}
+    loaded = 0
+    ended = {}
     for number, request in enumerate(requests):
-        engine, session, tokens = engines[number % len(engines)], request["session"], request["input_length"]
+        engine = engines[number % len(engines)]
+        session = request["session"]
+        tokens = request["input_length"]
         time.sleep(max(0, ended.get(session, 0) + TURN_PAUSE_S - time.monotonic()))
         keys = [str(block).encode() for block in request["hash_ids"]]
         info = kvkeep.RequestInfo(
@@ -39,7 +43,8 @@ def replay(nodes, requests, block_bytes):
         if hits < len(keys):
             engine.put(keys, hits, keep=True, call=call)
         engine.namespace.release(requests=[call.request_id])
-        loaded, ended[session] = loaded + min(hits * TOKENS_PER_BLOCK, tokens), time.monotonic()
+        loaded = loaded + min(hits * TOKENS_PER_BLOCK, tokens)
+        ended[session] = time.monotonic()
     return loaded / sum(request["input_length"] for request in requests)
 
 
@@ -49,11 +54,13 @@ def total(nodes, counter):
 
 def compare(places, traces, trace, count, record):
     """`record` receives the figures, even if they are too low."""
-    (name, first, length), (programs, _, memory) = TRACES[trace], places
+    (name, first, length) = TRACES[trace]
+    (programs, _, memory) = places
     with zstandard.open(traces / f"{name}.jsonl.zst") as file:
         text = file.read()
     requests = [json.loads(line) for line in text.splitlines()[first : first + length]]
-    hosts, shares = Hosts(places[1], [0] * count), []
+    hosts = Hosts(places[1], [0] * count)
+    shares = []
     for scale in (count, 1):
         # The disks are in memory too, so that their speed does not decide.
         folder = memory / f"data-{scale}"

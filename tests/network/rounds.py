@@ -50,7 +50,8 @@ def main():
     with ThreadPoolExecutor(options.jobs) as pool:
         results = list(pool.map(partial(run_round, programs=options.programs.resolve(), is_idle=options.idle), seeds))
 
-    totals, failures = defaultdict(Counter), Counter()
+    totals = defaultdict(Counter)
+    failures = Counter()
     for result in filter(None, results):
         failures.update(failure[:160] for failure in result["failures"])
         totals[result.pop("delay_ms")].update(result, rounds=1, failed_calls=len(result.pop("failures")))

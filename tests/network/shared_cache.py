@@ -11,8 +11,12 @@ from host_engine import Engine, keys_of
 from hosts import Hosts, wait_until
 from nodes import Nodes
 
-BLOCK_BYTES, LARGE_BYTES, TOKENS_PER_BLOCK = 4 << 10, 256 << 10, 16
-PROMPTS, MAX_BLOCKS, MAX_PIECES = 100, 200, 6
+BLOCK_BYTES = 4 << 10
+LARGE_BYTES = 256 << 10
+TOKENS_PER_BLOCK = 16
+PROMPTS = 100
+MAX_BLOCKS = 200
+MAX_PIECES = 6
 ADVERTISED_S = 1
 MIN_FOUND = 0.99
 
@@ -28,7 +32,8 @@ def start(places, delays_ms, block_bytes=BLOCK_BYTES, **sizes):
 def spread(places, delay_ms):
     """The pieces of each prompt are on random nodes, and its lookup skips a random number of blocks."""
     _, engines = start(places, [delay_ms, 0, 0])
-    draw, prompts = random.Random(1), []
+    draw = random.Random(1)
+    prompts = []
     for number in range(PROMPTS):
         keys = keys_of(number, draw.randint(MAX_PIECES, MAX_BLOCKS))
         cuts = [0, *sorted(draw.sample(range(1, len(keys)), draw.randrange(MAX_PIECES))), len(keys)]
@@ -37,14 +42,17 @@ def spread(places, delay_ms):
             assert put.all_kept, put.error
         prompts.append(keys[draw.randrange(len(keys)) :])
     time.sleep(ADVERTISED_S)
-    found, loaded, seconds = 0, 0, []
+    found = 0
+    loaded = 0
+    seconds = []
     for keys in prompts:
         began = time.monotonic()
         prefix = engines[0].namespace.lookup(keys, lease=10)
         seconds.append(time.monotonic() - began)
         found += prefix.prefix_blocks
         loaded += engines[0].get(keys[: prefix.prefix_blocks], lease=prefix.lease_id)
-    total, median = sum(map(len, prompts)), sorted(seconds)[PROMPTS // 2]
+    total = sum(map(len, prompts))
+    median = sorted(seconds)[PROMPTS // 2]
     print(f"found {found} and loaded {loaded} of {total} blocks, median lookup {median * 1e3:.1f} ms")
     assert loaded >= MIN_FOUND * total
 

@@ -18,8 +18,8 @@
 //! Read the modules in this order. No module imports one that comes before it in this list.
 //!
 //! 1. [`engine`]: the synchronous API for inference engines. [`identity`]: which of them share blocks.
-//! 2. [`client`]: the async API. [`namespace`], [`lookup`], [`get`], [`put`] and `region_io` have the calls on blocks,
-//!    [`sessions`], [`events`] and [`admin`] the others.
+//! 2. [`client`]: the async API. [`namespace`], [`lookup`], [`get`] and [`put`] have the calls on blocks,
+//!    [`sessions`], [`events`] and [`admin`] the others. `transfer` moves the bytes, with one route for each kind of memory.
 //! 3. `stripes`: one transfer on several TCP connections. `transport`: hello, deadline and retries (limited by [`budget`]) of every call.
 //! 4. [`block_protocol`]: connections of the block protocol. [`connection`]: one gRPC connection.
 //! 5. `endpoint`: the address of a server. [`embedded`]: private servers that are started on demand.
@@ -43,9 +43,6 @@ pub mod client;
 pub mod config;
 pub mod connection;
 mod deprecated;
-mod device_call;
-mod device_io;
-mod device_save;
 pub mod embedded;
 mod endpoint;
 pub mod engine;
@@ -55,24 +52,21 @@ pub mod events;
 mod fake_server;
 pub mod get;
 pub mod identity;
-mod lent_put;
 pub mod lookup;
 pub mod namespace;
-mod pinning;
 mod process;
 mod prompt_report;
 pub mod put;
 pub mod region;
-mod region_io;
 #[cfg(test)]
 #[path = "../../../tests/server/src/seeds.rs"]
 mod seeds;
 mod servers;
 pub mod sessions;
 mod stripes;
+mod transfer;
 mod transport;
 mod unix_socket;
-mod unshared_io;
 mod value_layouts;
 
 /// Compiles the Rust examples of `docs/getting-started/embedding.md` with the tests.
@@ -106,6 +100,6 @@ pub use put::{PartOutcome, Put, PutBlock, PutPart};
 pub use region::geometry::Geometry;
 pub use region::mapped::{MappedBytes, MappedPart};
 pub use region::{MemoryOwner, MemorySlice, Region};
-pub use region_io::MappedPrefix;
 pub use sessions::{OpenSession, SessionInfo, Sessions};
+pub use transfer::registered::MappedPrefix;
 pub use transport::Counters;

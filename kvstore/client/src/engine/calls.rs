@@ -21,7 +21,7 @@ use crate::process::lock;
 use crate::prompt_report::PromptOutcome;
 use crate::put::{PartOutcome, Put};
 use crate::region::MemorySlice;
-use crate::region_io::MappedPrefix;
+use crate::transfer::registered::MappedPrefix;
 
 /// Additional time after the deadline before a thread stops waiting for the I/O thread, on a busy machine.
 const MAX_STALL: Duration = Duration::from_millis(100);

@@ -7,9 +7,9 @@ use super::MAX_WAIT;
 use super::listing::on_own_thread;
 use crate::client::Client;
 use crate::config::ClientConfig;
-use crate::pinning::pin_existing_files;
 use crate::process::fresh_instance;
 use crate::region::staging::StagedDevice;
+use crate::transfer::pinning::pin_existing_files;
 use crate::transport::bounded;
 
 /// Pins the server's memory for a GPU at full speed, which stalls CUDA calls, and returns whether all of it is pinned. It gives up after

@@ -27,7 +27,7 @@ use crate::error::{Error, Result};
 use crate::lookup::{CachedPrefix, LookupQuery};
 use crate::namespace::Namespace;
 use crate::process::{lock, processors};
-use crate::region_io::MappedPrefix;
+use crate::transfer::registered::MappedPrefix;
 
 /// Additional time after the deadline before a call is dropped.
 pub(super) const GRACE: Duration = Duration::from_millis(20);

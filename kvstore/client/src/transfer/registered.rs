@@ -1,6 +1,7 @@
 //! Calls on blocks without sending their bytes: into regions, from regions, and in mapped memory. See
 //! [`crate::region`].
 
+use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -10,22 +11,24 @@ use kvkeep_core::ids::LeaseId;
 use kvkeep_proto::v1;
 use kvkeep_proto::v1::envelope::Message;
 
+use super::progress::PutCall;
+use super::reserve::{read_commit, read_reserve};
 use crate::block_protocol::pool::PooledConnection;
 use crate::call::Call;
 use crate::client::Client;
 use crate::convert;
 use crate::error::{Error, ErrorKind, Result};
-use crate::get::check_buffer_count;
 use crate::get::item::{GetItem, GetResult};
-use crate::get::sink::RegionSink;
-use crate::get::striped::fetch_striped;
 use crate::lookup::{CachedPrefix, LookupQuery};
 use crate::namespace::Namespace;
-use crate::pinning::pin_new_files;
+use crate::put::{PartOutcome, PutData};
 use crate::region::cancel_flags::CallCancelFlag;
 use crate::region::loan::BorrowedSlots;
 use crate::region::mapped::{self, MappedPart, PageTable};
 use crate::region::{MemorySlice, Region};
+use crate::transfer::pinning::pin_new_files;
+use crate::transfer::socket::sink::RegionSink;
+use crate::transfer::socket::striped::fetch_striped;
 use crate::transport::{BlockRequest, Safety, Tries, bounded};
 
 /// After a call ended early, a running copy gets this time to end. After that, its memory is in doubt.
@@ -51,33 +54,6 @@ impl MappedPrefix {
 }
 
 impl Namespace {
-    /// Reads parts into regions, one slice per item.
-    ///
-    /// On the Unix socket, the server copies each part straight into its slice, or the disk writes it there. Into memory that
-    /// [cannot be shared](Region::from_raw_parts), threads of the client copy the parts. On other transports, and for a region that
-    /// is refused, the client reads the bytes from the socket. If a slice is too small, its part is a miss with the reason `layout`. If the server is unreachable, all parts
-    /// are misses, unless [`crate::OnUnreachable::Errors`] is configured. If the memory is on a GPU, all slices must be on the same one, and
-    /// [`Call::order`] says when the GPU copies the parts.
-    ///
-    /// # Errors
-    /// The call is invalid, or the server is unreachable and errors are configured.
-    pub async fn get_into_region(
-        &self,
-        items: &[GetItem],
-        buffers: &[MemorySlice],
-        lease: Option<LeaseId>,
-        call: &Call,
-    ) -> Result<Vec<GetResult>> {
-        check_buffer_count(items.len(), buffers.len())?;
-        if buffers.iter().any(MemorySlice::is_on_device) {
-            self.get_into_device(items, buffers, lease, call).await
-        } else if buffers.iter().all(MemorySlice::is_shared) {
-            self.get_into_shared(items, buffers, lease, call, None).await
-        } else {
-            self.get_into_unshared(items, buffers, lease, call).await
-        }
-    }
-
     /// [`Self::get_into_region`] for memory that can be shared with the server. Parts that it lends to `slots` are not copied.
     pub(crate) fn get_into_shared<'a>(
         &'a self,
@@ -177,6 +153,26 @@ impl Namespace {
             slots.add(&loan, socket, first, |item| Some(got.get(item)?.len as u64))?;
         }
         Ok(got)
+    }
+
+    /// Stores blocks in a single call, if the server can copy the bytes itself.
+    pub(super) async fn store_from_regions<D: PutData>(
+        &self,
+        state: &mut PutCall<'_, D>,
+        asked: Range<usize>,
+        borrowed: PooledConnection<'_>,
+        buffers: &[&MemorySlice],
+    ) -> Result<(usize, Vec<PartOutcome>)> {
+        let left = state.tries.left(v1::PutFromRequest::METHOD)?;
+        let reserve = Some(self.reserve_request(state.put, &asked, state.call.to_proto(left)));
+        let request = |from, cancel_flag| v1::PutFromRequest { reserve, from, sums: Vec::new(), cancel_flag };
+        let (reply, _) = self.client.call_with_memory(borrowed, buffers.iter().copied(), left, request).await?;
+        let reserved = reply.reserve.ok_or_else(|| Error::protocol("the answer to put_from has no reserve"))?;
+        self.decide_next_put(&reserved);
+        state.leases.extend((reserved.lease_id != 0).then_some(reserved.lease_id));
+        let (granted, mut outcomes, slots) = read_reserve(&state.put.blocks[asked], reserved)?;
+        read_commit(&slots, reply.commit.unwrap_or_default(), &mut outcomes)?;
+        Ok((granted, outcomes))
     }
 
     /// Looks up one prefix, leases its cached blocks, and returns their addresses in the memory of the server. `parts`

@@ -3,20 +3,18 @@
 use std::sync::Arc;
 
 use kvkeep_core::ids::Version;
-use tokio::time::Instant;
 
-use crate::call::Call;
 use crate::region::gpu_tier::{Reservation, Slot};
 use crate::region::staging::{DeviceOrder, StagedDevice};
+use crate::transfer::staging::StagedCall;
 
 /// The common arguments of all steps of a call.
-pub(crate) struct DeviceCall<'a> {
-    pub(crate) staged: &'a Arc<StagedDevice>,
-    pub(crate) order: &'a DeviceOrder,
+pub(super) struct DeviceCall<'a> {
+    pub(super) staged: &'a Arc<StagedDevice>,
+    pub(super) order: &'a DeviceOrder,
     /// Slots in the tier `gpu`. `None`: the call does not use the tier.
-    pub(crate) tier: Option<Arc<Reservation>>,
-    pub(crate) until: Instant,
-    pub(crate) call: &'a Call,
+    pub(super) tier: Option<Arc<Reservation>>,
+    pub(super) staging: StagedCall<'a>,
 }
 
 impl DeviceCall<'_> {
@@ -27,11 +25,6 @@ impl DeviceCall<'_> {
     /// Records that the server and the reserved slot have a part.
     pub(crate) fn stored(&self, part: usize, bytes: u64, version: Version) {
         self.tier.iter().for_each(|tier| tier.stored(part, bytes, version));
-    }
-
-    /// Returns the options for a call of the server with the remaining time.
-    pub(crate) fn rest(&self) -> Call {
-        self.call.clone().within(self.until.saturating_duration_since(Instant::now()))
     }
 }
 

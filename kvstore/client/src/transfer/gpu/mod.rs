@@ -5,31 +5,34 @@
 //! Lower bound: each byte crosses the link to the GPU once, and the server reads it once for the checksums. The processor copies
 //! it only if its slot is not lent and the disk does not write it into the chunk.
 
+mod call;
+mod save;
+
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use futures_util::{StreamExt as _, stream};
 use kvkeep_core::ids::{GroupId, LeaseId, RankId};
 use kvkeep_core::{MissReason, Tier};
 use kvkeep_proto::v1;
-use tokio::time::Instant;
 
+use self::call::DeviceCall;
+use self::save::save_chunk;
+use super::progress::PutProgress;
+use super::staging::{StagedCall, transfer_chunks};
 use crate::call::Call;
-use crate::device_call::DeviceCall;
-use crate::device_save::save_chunk;
 use crate::error::{Error, Result};
 use crate::get::item::{GetItem, GetResult};
 use crate::namespace::Namespace;
-use crate::pinning::{note_transfer, pin_new_files};
 use crate::put::{PartOutcome, Put, PutBlock};
 use crate::region::MemorySlice;
 use crate::region::chunks::divide;
 use crate::region::device::{CopyEnd, Direction};
 use crate::region::gpu_tier::{GpuTierClient, Reservation, Slot};
 use crate::region::staging::{FencedAtEnd, StagedDevice, StagedPart, runs};
+use crate::transfer::pinning::{note_transfer, pin_new_files};
 
 /// A part that a get reads into the memory of a GPU.
 #[derive(Clone, Copy)]
@@ -56,7 +59,7 @@ impl Namespace {
         Box::pin(async move {
             let Some(staged) = device_of(buffers.iter())? else { return Ok(Vec::new()) };
             note_transfer(&self.client, staged);
-            let until = Instant::now() + self.client.shared.within(call);
+            let staging = StagedCall::begin(self, call, lease);
             let fenced = FencedAtEnd(call.order.clone().unwrap_or_default());
             let parts =
                 items.iter().zip(buffers).map(|(item, buffer)| tier_part(&item.key, item.group, item.rank, buffer));
@@ -67,18 +70,15 @@ impl Namespace {
                 Some((tier, request)) if !tier.is_paused() => self.reserve_current(&tier, request, call).await,
                 _ => None,
             };
-            let state = DeviceCall { staged, order: &fenced.0, tier, until, call };
+            let state = DeviceCall { staged, order: &fenced.0, tier, staging };
 
             let item = |(index, (item, buffer))| DeviceItem { index, item, buffer, slot: state.slot(index) };
             let in_tier =
                 |item: &DeviceItem<'_>| matches!(item.slot, Slot::Stored { bytes, .. } if bytes <= item.buffer.len());
             let (stored, others): (Vec<_>, Vec<_>) = items.iter().zip(buffers).enumerate().map(item).partition(in_tier);
             let chunks = chunks(others.iter().map(|item| item.buffer.len()), staged)?;
-            let loads: Vec<_> =
-                chunks.into_iter().map(|chunk| self.load_chunk(&state, &others[chunk], lease)).collect();
-            // All copies end before this returns, even after an error.
-            let (from_tier, loaded): (_, Vec<Result<Vec<GetResult>>>) =
-                tokio::join!(load_from_tier(&state, &stored), stream::iter(loads).buffered(staged.window()).collect());
+            let loads = transfer_chunks(&chunks, staged.window(), |chunk| self.load_chunk(&state, &others[chunk]));
+            let (from_tier, loaded) = tokio::join!(load_from_tier(&state, &stored), loads);
             let loaded = loaded.into_iter().collect::<Result<Vec<_>>>()?.into_iter().flatten();
             let mut got = vec![GetResult::miss(MissReason::Io); items.len()];
             for (item, result) in stored.iter().zip(from_tier).chain(others.iter().zip(loaded)) {
@@ -113,27 +113,21 @@ impl Namespace {
         tier.reserve(v1::GpuReserveRequest { after_sequence: latest.sequence, ..request }).await
     }
 
-    async fn load_chunk(
-        &self,
-        state: &DeviceCall<'_>,
-        parts: &[DeviceItem<'_>],
-        lease: Option<LeaseId>,
-    ) -> Result<Vec<GetResult>> {
+    async fn load_chunk(&self, state: &DeviceCall<'_>, parts: &[DeviceItem<'_>]) -> Result<Vec<GetResult>> {
         let taking = state.staged.take(Direction::Load, &self.client.shared.cancel_flags);
         let misses = |reason| Ok(vec![GetResult::miss(reason); parts.len()]);
-        let chunk = match tokio::time::timeout_at(state.until, taking).await {
+        let chunk = match tokio::time::timeout_at(state.staging.until, taking).await {
             Ok(Ok(chunk)) => Arc::new(chunk),
             Ok(Err(_)) => return misses(MissReason::Io),
             Err(_) => return misses(MissReason::Late),
         };
         let places = chunk.slices(parts.iter().map(|part| part.buffer.len()));
         let items: Vec<_> = parts.iter().map(|part| part.item.clone()).collect();
-        let Ok(filling) = tokio::time::timeout_at(state.until, state.staged.fills.acquire()).await else {
+        let Ok(filling) = tokio::time::timeout_at(state.staging.until, state.staged.fills.acquire()).await else {
             return misses(MissReason::Late);
         };
         let mut borrowed = state.staged.borrower(Direction::Load);
-        let mut got =
-            chunk.lend(self.get_into_shared(&items, &places, lease, &state.rest(), Some(&mut borrowed))).await?;
+        let mut got = state.staging.fill_chunk(&chunk, &items, &places, Some(&mut borrowed)).await?;
         drop(filling);
         let borrowed = Arc::new(borrowed);
         let hits = got.iter().enumerate().zip(parts.iter().zip(&places)).filter(|((_, got), _)| got.is_hit());
@@ -152,12 +146,17 @@ impl Namespace {
         }
         let ended = state
             .staged
-            .copy_chunk((&chunk, &borrowed), Direction::Load, &hits, state.order, state.tier.as_ref(), state.until)
+            .copy_chunk(
+                (&chunk, &borrowed),
+                Direction::Load,
+                &hits,
+                state.order,
+                state.tier.as_ref(),
+                state.staging.until,
+            )
             .await;
         let missed = miss_reason(&ended).or_else(|| (!borrowed.is_valid()).then_some(MissReason::Unreachable));
         for (got, part) in got.iter_mut().zip(parts) {
-            // The server cannot access the memory of the GPU.
-            got.in_doubt = false;
             if !got.is_hit() {
                 continue;
             }
@@ -181,11 +180,11 @@ impl Namespace {
         Box::pin(async move {
             let Some(staged) = device_of(put.parts().map(|part| &part.data))? else { return Ok(Vec::new()) };
             note_transfer(&self.client, staged);
-            let until = Instant::now() + self.client.shared.within(call);
+            let staging = StagedCall::begin(self, call, None);
             let fenced = FencedAtEnd(call.order.clone().unwrap_or_default());
             let chunks = chunks(put.blocks.iter().map(PutBlock::byte_count), staged)?;
             // Until then, its copies would hold memory and delay those of older saves.
-            tokio::time::timeout_at(until, fenced.0.due_or_fenced())
+            tokio::time::timeout_at(staging.until, fenced.0.due_or_fenced())
                 .await
                 .map_err(|_| Error::late("put_from_device"))?;
             let of_block = |block| {
@@ -196,15 +195,18 @@ impl Namespace {
                 Some((tier, request)) => tier.reserve(request).await,
                 None => None,
             };
-            let state = DeviceCall { staged, order: &fenced.0, tier, until, call };
-            let saves: Vec<_> = chunks.iter().map(|chunk| save_chunk(self, &state, put, chunk.clone())).collect();
-            let saved: Vec<Result<Vec<PartOutcome>>> = stream::iter(saves).buffered(staged.window()).collect().await;
+            let state = DeviceCall { staged, order: &fenced.0, tier, staging };
+            let saves = transfer_chunks(&chunks, staged.window(), |chunk| save_chunk(self, &state, put, chunk));
+            let saved: Vec<Result<Vec<PartOutcome>>> = saves.await;
             if saved.iter().all(Result::is_err) {
                 return saved.into_iter().collect::<Result<Vec<_>>>().map(|_| Vec::new());
             }
             let outcomes = saved.into_iter().zip(chunks).flat_map(|(saved, chunk)| {
-                let parts = put.blocks[chunk].iter().map(|block| block.parts.len()).sum();
-                saved.unwrap_or_else(|error| vec![PartOutcome::Refused(error); parts])
+                saved.unwrap_or_else(|error| {
+                    let mut failed = PutProgress::of_blocks(put, chunk);
+                    failed.refuse_rest(error);
+                    failed.outcomes
+                })
             });
             Ok(outcomes.collect())
         })
@@ -224,8 +226,9 @@ async fn load_from_tier(state: &DeviceCall<'_>, parts: &[DeviceItem<'_>]) -> Vec
     });
     let (copies, owner) = (copies.flatten().collect(), Box::new(Arc::clone(tier)));
     // SAFETY: the creator of a slice promises that nobody else uses its memory during a call. `owner` keeps the slots.
-    let ended =
-        unsafe { state.staged.copy(Direction::Load, Vec::new(), copies, state.order, owner, state.until).await };
+    let ended = unsafe {
+        state.staged.copy(Direction::Load, Vec::new(), copies, state.order, owner, state.staging.until).await
+    };
     let result = |part: &DeviceItem<'_>| match (part.slot, miss_reason(&ended)) {
         (Slot::Stored { bytes, version, .. }, None) => GetResult::hit(Tier::Gpu, bytes, version),
         (_, reason) => GetResult::miss(reason.unwrap_or(MissReason::Io)),

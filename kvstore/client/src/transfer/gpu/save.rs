@@ -12,56 +12,52 @@ use kvkeep_core::RequestId;
 use kvkeep_proto::v1;
 use tokio::time::{Instant, timeout_at};
 
+use super::call::DeviceCall;
 use crate::call::Call;
-use crate::client::Client;
-use crate::device_call::DeviceCall;
 use crate::error::{Error, ErrorKind, Result};
 use crate::namespace::Namespace;
-use crate::pinning::pin_new_files;
-use crate::put::{PartOutcome, Put, ReservedPart, blocks_of_call, read_commit, read_reserve};
+use crate::put::{PartOutcome, Put, ReservedPart};
 use crate::region::MemorySlice;
 use crate::region::chunks::StagingChunk;
 use crate::region::device::{CopyEnd, Direction};
 use crate::region::loan::BorrowedSlots;
 use crate::region::staging::StagedPart;
+use crate::transfer::pinning::pin_new_files;
+use crate::transfer::progress::PutProgress;
+use crate::transfer::reserve::{ReleasedAtEnd, any_throttled, read_commit, read_reserve};
 use crate::transport::{BlockRequest as _, Safety, Tries, bounded};
 
 const METHOD: &str = "put_from_device";
 
 /// Saves blocks that fit into one chunk. Returns one result for each of their parts.
-pub(crate) async fn save_chunk(
+pub(super) async fn save_chunk(
     namespace: &Namespace,
     state: &DeviceCall<'_>,
     put: &Put<MemorySlice>,
-    mut blocks: Range<usize>,
+    blocks: Range<usize>,
 ) -> Result<Vec<PartOutcome>> {
     let shared = &namespace.client.shared;
-    let mut call = state.rest();
+    let mut call = state.staging.rest();
     if call.request_id.as_bytes().is_empty() {
         // The server would take the reserves of two calls without an id for a repetition, and grant both.
         call.request_id = RequestId::new(format!("save-{:016x}", rand::random::<u64>()).as_bytes())?;
     }
     let mut save = ChunkSave { namespace, state, put, tries: shared.begin(&call), call };
-    let parts = save.parts_in(blocks.clone());
-    let mut outcomes = Vec::new();
-    while !blocks.is_empty() {
-        let asked = blocks.start..blocks.start + blocks_of_call(&put.blocks[blocks.clone()], &shared.hello());
+    let mut progress = PutProgress::of_blocks(put, blocks);
+    while !progress.is_done() {
+        let asked = progress.next_step(put, &shared.hello());
         match save.step_in_turn(asked).await {
-            Ok((granted, some)) => {
-                blocks.start += granted;
-                outcomes.extend(some);
-            }
+            Ok((granted, some)) => progress.advance(granted, some),
             Err(error) => {
                 let Err(error) = save.tries.retry(error, Safety::Repeatable).await else { continue };
-                if outcomes.is_empty() {
+                if progress.outcomes.is_empty() {
                     shared.miss(error.clone())?;
                 }
-                outcomes.resize(parts, PartOutcome::Refused(error));
-                break;
+                progress.refuse_rest(error);
             }
         }
     }
-    Ok(outcomes)
+    Ok(progress.outcomes)
 }
 
 struct ChunkSave<'a> {
@@ -72,21 +68,6 @@ struct ChunkSave<'a> {
     tries: Tries<'a>,
 }
 
-/// Releases the lease and the unused reservations of a reserve, also if its call is dropped. Others can then store the parts.
-pub(crate) struct ReleasedAtEnd<'a>(pub(crate) &'a Client, pub(crate) v1::ReleaseRequest);
-
-impl Drop for ReleasedAtEnd<'_> {
-    fn drop(&mut self) {
-        if self.1 != v1::ReleaseRequest::default()
-            && let Ok(runtime) = tokio::runtime::Handle::try_current()
-        {
-            let client = self.0.clone();
-            let request = std::mem::take(&mut self.1);
-            runtime.spawn(async move { client.post(request, &Call::default()).await });
-        }
-    }
-}
-
 impl ChunkSave<'_> {
     fn parts_in(&self, blocks: Range<usize>) -> usize {
         self.put.blocks[blocks].iter().map(|block| block.parts.len()).sum()
@@ -94,16 +75,15 @@ impl ChunkSave<'_> {
 
     /// The saves of a GPU together can need more reservations than the server allows. A throttled one is repeated while no other runs.
     async fn step_in_turn(&self, asked: Range<usize>) -> Result<(usize, Vec<PartOutcome>)> {
-        let DeviceCall { staged, until, .. } = self.state;
+        let DeviceCall { staged, staging, .. } = self.state;
         let late = |_| Error::late(METHOD);
         let taking = staged.take(Direction::Save, &self.namespace.client.shared.cancel_flags);
-        let chunk = Arc::new(timeout_at(*until, taking).await.map_err(late)??);
-        let together = timeout_at(*until, staged.reserving.read()).await.map_err(late)?;
+        let chunk = Arc::new(timeout_at(staging.until, taking).await.map_err(late)??);
+        let together = timeout_at(staging.until, staged.reserving.read()).await.map_err(late)?;
         let (granted, outcomes) = self.step(&chunk, asked.clone()).await?;
         drop(together);
-        let is_throttled = |part: &PartOutcome| matches!(part, PartOutcome::Refused(error) if error.is_throttled());
-        if outcomes.iter().any(is_throttled)
-            && let Ok(_alone) = timeout_at(*until, staged.reserving.write()).await
+        if any_throttled(&outcomes)
+            && let Ok(_alone) = timeout_at(staging.until, staged.reserving.write()).await
         {
             return self.step(&chunk, asked).await;
         }
@@ -179,8 +159,8 @@ impl ChunkSave<'_> {
     }
 
     async fn copy(&self, memory: (&Arc<StagingChunk>, &Arc<BorrowedSlots>), parts: &[StagedPart<'_>]) -> Result<()> {
-        let DeviceCall { staged, order, tier, until, .. } = self.state;
-        let error = match staged.copy_chunk(memory, Direction::Save, parts, order, tier.as_ref(), *until).await {
+        let DeviceCall { staged, order, tier, staging, .. } = self.state;
+        let error = match staged.copy_chunk(memory, Direction::Save, parts, order, tier.as_ref(), staging.until).await {
             Ok(CopyEnd::Copied) => return Ok(()),
             Ok(CopyEnd::Refused) => {
                 Error::new(ErrorKind::Cancelled, "the put was cancelled before the GPU had copied its blocks")
@@ -210,7 +190,7 @@ impl ChunkSave<'_> {
     ) -> Result<()> {
         let mut is_needed = (0..outcomes.len()).map(|n| parts.binary_search_by_key(&n, |part| part.outcome).is_ok());
         put.blocks.iter_mut().for_each(|block| block.parts.retain(|_| is_needed.next() == Some(true)));
-        let call = self.call.clone().within(self.state.until.saturating_duration_since(Instant::now()));
+        let call = self.call.clone().within(self.state.staging.until.saturating_duration_since(Instant::now()));
         // The put has made its own attempts.
         let stored = self.namespace.store(&put, &call).await.map_err(Error::not_retryable)?;
         parts.iter().zip(stored).for_each(|(part, outcome)| outcomes[part.outcome] = outcome);

@@ -16,38 +16,37 @@ use kvkeep_proto::v1::part_answer::Answer;
 
 use crate::block_protocol::conn::Conn;
 use crate::call::Call;
-use crate::device_save::ReleasedAtEnd;
 use crate::error::{Error, Result};
 use crate::namespace::Namespace;
-use crate::pinning::list_files;
-use crate::put::{PartOutcome, Put, RELEASE_TIMEOUT, ReservedPart, blocks_of_call, read_commit, read_reserve};
+use crate::put::{PartOutcome, Put, ReservedPart};
 use crate::region::MemorySlice;
 use crate::region::loan::BorrowedSlots;
 use crate::region::pinned_files::{FilesByNonce, PinnedFile};
+use crate::transfer::pinning::list_files;
+use crate::transfer::progress::PutProgress;
+use crate::transfer::reserve::{
+    RELEASE_TIMEOUT, ReleasedAtEnd, any_throttled, blocks_of_call, read_commit, read_reserve,
+};
 use crate::transport::{BlockRequest as _, Tries, bounded};
 
 const METHOD: &str = "put_from";
 /// A step reserves this fraction of what the server grants at once, so that other calls of the engine find room.
 const RESERVE_SHARE: u64 = 4;
 
-/// Stores the first blocks of a put, and returns their number and results. Another path must store the rest, and report why it fails.
-pub(crate) async fn put_on_loan(
+/// Stores the first blocks of a put, and records them in `progress`. Another path must store the rest, and report why it fails.
+pub(super) async fn put_on_loan(
     namespace: &Namespace,
     put: &Put<MemorySlice>,
     call: &Call,
-) -> (usize, Vec<PartOutcome>) {
+    progress: &mut PutProgress,
+) {
     let client = &namespace.client;
     let shared = &namespace.client.shared;
-    let mut done = 0;
-    let mut outcomes = Vec::new();
     let present = ReleasedAtEnd(client, v1::ReleaseRequest::default());
     let mut lent = LentPut { namespace, put, call, tries: shared.begin(call), present, uncommitted: Vec::new() };
-    while done < put.blocks.len() && lent.is_allowed().await {
-        match lent.step(done).await {
-            Ok(Some((granted, some))) => {
-                done += granted;
-                outcomes.extend(some);
-            }
+    while !progress.is_done() && lent.is_allowed().await {
+        match lent.step(progress.left.start).await {
+            Ok(Some((granted, some))) => progress.advance(granted, some),
             Ok(None) => break,
             Err(error) => {
                 shared.unshared.note_failure(&error);
@@ -59,7 +58,6 @@ pub(crate) async fn put_on_loan(
         // They also end with their loan, but the next path could still find them in progress.
         let _ = shared.release(Vec::new(), lent.uncommitted, Vec::new(), &call.clone().within(RELEASE_TIMEOUT)).await;
     }
-    (done, outcomes)
 }
 
 struct LentPut<'a> {
@@ -137,8 +135,7 @@ impl LentPut<'_> {
         let Some((reply, slots)) = shared.block_answered(connection, answer)? else { return Ok(None) };
         let (granted, mut outcomes, reserved) = read_reserve(&self.put.blocks[asked], reply)?;
         let needed = reserved.iter().filter(|part| part.data.is_some()).map(|part| part.outcome);
-        let is_throttled = |part: &PartOutcome| matches!(part, PartOutcome::Refused(error) if error.is_throttled());
-        if !needed.eq(slots.copies.iter().map(|copy| copy.item)) || outcomes.iter().any(is_throttled) {
+        if !needed.eq(slots.copies.iter().map(|copy| copy.item)) || any_throttled(&outcomes) {
             return Ok(None);
         }
         if !reserved.is_empty() {

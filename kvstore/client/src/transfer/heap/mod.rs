@@ -9,24 +9,26 @@
 //! ```
 //! Whatever these paths cannot do goes through the socket.
 
+mod lent_put;
+
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures_util::future::BoxFuture;
-use futures_util::{StreamExt as _, stream};
 use kvkeep_core::checksum::RunningSums;
 use kvkeep_core::ids::LeaseId;
 use kvkeep_core::{ChunkSums, Durability, MissReason, SUM_CHUNK_BYTES, Tier};
 use kvkeep_proto::v1;
 use tokio::time::Instant;
 
+use self::lent_put::put_on_loan;
+use super::progress::PutProgress;
+use super::staging::{StagedCall, transfer_chunks};
 use crate::call::Call;
 use crate::convert;
 use crate::error::{Error, Result};
 use crate::get::item::{GetItem, GetResult};
-use crate::get::striped::fetch_striped;
-use crate::lent_put::put_on_loan;
 use crate::namespace::Namespace;
 use crate::process::processors;
 use crate::put::{PartOutcome, Put, PutBlock};
@@ -35,6 +37,7 @@ use crate::region::chunks::{ChunkPool, StagingChunk, divide};
 use crate::region::device::Direction;
 use crate::region::mapped::{MappedBytes, PageTable};
 use crate::region::unshared::UnsharedMemory;
+use crate::transfer::socket::striped::fetch_striped;
 use crate::transport::{BlockRequest as _, bounded};
 
 /// A smaller get is as fast through the socket.
@@ -84,12 +87,9 @@ impl LocatedPart {
 }
 
 /// One get or put.
-struct UnsharedCall<'a> {
-    namespace: &'a Namespace,
+struct HeapCall<'a> {
+    staging: StagedCall<'a>,
     memory: &'a UnsharedMemory,
-    call: &'a Call,
-    lease: Option<LeaseId>,
-    until: Instant,
 }
 
 impl Namespace {
@@ -101,7 +101,7 @@ impl Namespace {
         lease: Option<LeaseId>,
         call: &'a Call,
     ) -> BoxFuture<'a, Result<Vec<GetResult>>> {
-        Box::pin(async move { UnsharedCall::begin(self, call, lease).get(items, buffers).await })
+        Box::pin(async move { HeapCall::begin(self, call, lease).get(items, buffers).await })
     }
 
     /// [`Self::put_from`] for memory that cannot be shared.
@@ -110,19 +110,13 @@ impl Namespace {
         put: &'a Put<MemorySlice>,
         call: &'a Call,
     ) -> BoxFuture<'a, Result<Vec<PartOutcome>>> {
-        Box::pin(async move { UnsharedCall::begin(self, call, None).put(put).await })
+        Box::pin(async move { HeapCall::begin(self, call, None).put(put).await })
     }
 }
 
-impl<'a> UnsharedCall<'a> {
+impl<'a> HeapCall<'a> {
     fn begin(namespace: &'a Namespace, call: &'a Call, lease: Option<LeaseId>) -> Self {
-        let shared = &namespace.client.shared;
-        Self { namespace, memory: &shared.unshared, call, lease, until: Instant::now() + shared.within(call) }
-    }
-
-    /// Returns the options for a call of the server with the remaining time.
-    fn rest(&self) -> Call {
-        self.call.clone().within(self.until.saturating_duration_since(Instant::now()))
+        Self { staging: StagedCall::begin(namespace, call, lease), memory: &namespace.client.shared.unshared }
     }
 
     async fn get(&self, items: &[GetItem], buffers: &[MemorySlice]) -> Result<Vec<GetResult>> {
@@ -131,7 +125,7 @@ impl<'a> UnsharedCall<'a> {
             let items = &items[got.len()..];
             let buffers = &buffers[got.len()..];
             let mut bytes = 0;
-            let fits = buffers.iter().take(self.namespace.batch()).take_while(|buffer| {
+            let fits = buffers.iter().take(self.staging.namespace.batch()).take_while(|buffer| {
                 bytes += buffer.len();
                 bytes - buffer.len() < MAX_LOCATED_BYTES
             });
@@ -158,40 +152,38 @@ impl<'a> UnsharedCall<'a> {
             return Ok(got);
         };
         let load = |chunk: Range<usize>| self.load_chunk(&pool, &items[chunk.clone()], &buffers[chunk]);
-        let loads: Vec<_> = chunks.into_iter().map(load).collect();
-        // All calls end before this returns, even after an error.
-        for loaded in stream::iter(loads).buffered(MAX_CHUNKS).collect::<Vec<_>>().await {
+        for loaded in transfer_chunks(&chunks, MAX_CHUNKS, load).await {
             got.extend(loaded?);
         }
         Ok(got)
     }
 
     async fn through_socket(&self, items: &[GetItem], buffers: &[MemorySlice]) -> Result<Vec<GetResult>> {
-        fetch_striped(self.namespace, items, buffers, self.lease, &self.rest()).await
+        fetch_striped(self.staging.namespace, items, buffers, self.staging.lease, &self.staging.rest()).await
     }
 
     fn may_locate(&self, buffers: &[MemorySlice]) -> bool {
         buffers.iter().map(MemorySlice::len).sum::<u64>() >= MIN_LOCATED_BYTES
             && self.may_map()
-            && self.namespace.client.shared.hello().has("locate")
+            && self.staging.namespace.client.shared.hello().has("locate")
     }
 
     fn may_map(&self) -> bool {
-        self.namespace.client.shared.route.read().as_ref().is_some_and(|route| route.mapped)
+        self.staging.namespace.client.shared.route.read().as_ref().is_some_and(|route| route.mapped)
             && !self.memory.cannot_map.load(Ordering::Relaxed)
     }
 
     /// Asks where the first items are in the arena, and maps their files.
     async fn locate(&self, items: &[GetItem], buffers: &[MemorySlice]) -> Result<Vec<LocatedPart>> {
         const METHOD: &str = v1::LocateRequest::METHOD;
-        let shared = &self.namespace.client.shared;
-        let left = shared.begin(&self.rest()).left(METHOD)?;
+        let shared = &self.staging.namespace.client.shared;
+        let left = shared.begin(&self.staging.rest()).left(METHOD)?;
         let mut borrowed = shared.connection().await?;
         let get = v1::GetRequest {
-            ctx: Some(self.call.to_proto(left)),
-            handle: self.namespace.wire_handle(),
+            ctx: Some(self.staging.call.to_proto(left)),
+            handle: self.staging.namespace.wire_handle(),
             items: items.iter().map(GetItem::to_proto).collect(),
-            lease_id: convert::lease_to_proto(self.lease),
+            lease_id: convert::lease_to_proto(self.staging.lease),
             ..Default::default()
         };
         let copy_bytes_per_s = self.memory.bytes_per_s.load(Ordering::Relaxed);
@@ -229,7 +221,7 @@ impl<'a> UnsharedCall<'a> {
 
     /// Returns chunks that can hold each of these sizes, and which of the sizes share a chunk. `None`: the call must use the socket.
     async fn chunks_for(&self, sizes: Vec<u64>) -> Option<(Arc<ChunkPool>, Vec<Range<usize>>)> {
-        let has_regions = self.namespace.client.shared.route.read().as_ref().is_some_and(|route| route.regions);
+        let has_regions = self.staging.namespace.client.shared.route.read().as_ref().is_some_and(|route| route.regions);
         let chunk_bytes = sizes.iter().max()?.next_power_of_two().max(MIN_CHUNK_BYTES);
         if !has_regions || sizes.iter().sum::<u64>() < MIN_STAGED_BYTES || 2 * chunk_bytes > MAX_POOL_BYTES {
             return None;
@@ -254,12 +246,12 @@ impl<'a> UnsharedCall<'a> {
 
     /// Waits for a chunk. `None`: the deadline has passed, or a server that does not answer has the chunks.
     async fn take(&self, pool: &Arc<ChunkPool>, direction: Direction) -> Option<StagingChunk> {
-        let taking = pool.take(direction, &self.namespace.client.shared.cancel_flags);
+        let taking = pool.take(direction, &self.staging.namespace.client.shared.cancel_flags);
         tokio::select! {
             biased;
             chunk = taking => chunk.ok(),
             () = pool.any_in_doubt() => None,
-            () = tokio::time::sleep_until(self.until) => None,
+            () = tokio::time::sleep_until(self.staging.until) => None,
         }
     }
 
@@ -267,10 +259,7 @@ impl<'a> UnsharedCall<'a> {
         let Some(chunk) = self.take(pool, Direction::Load).await else { return self.through_socket(items, to).await };
         let places = chunk.slices(to.iter().map(MemorySlice::len));
         let to = to.to_vec();
-        let mut got =
-            chunk.lend(self.namespace.get_into_shared(items, &places, self.lease, &self.rest(), None)).await?;
-        // The server cannot access the memory of the engine.
-        got.iter_mut().for_each(|got| got.in_doubt = false);
+        let got = self.staging.fill_chunk(&chunk, items, &places, None).await?;
         let copy = move |part: usize, range: Range<u64>| {
             let (memory, offset) = places[part].start();
             to[part].fill(range.start, range.end - range.start, (memory, offset + range.start as usize), None);
@@ -284,41 +273,42 @@ impl<'a> UnsharedCall<'a> {
         if put.durability == Some(Durability::Durable)
             || put.blocks.iter().map(PutBlock::byte_count).sum::<u64>() < MIN_STAGED_BYTES
         {
-            return self.namespace.store(put, self.call).await;
+            return self.staging.namespace.store(put, self.staging.call).await;
         }
-        let (done, mut outcomes) =
-            if self.may_map() { put_on_loan(self.namespace, put, self.call).await } else { (0, Vec::new()) };
-        if done == 0 {
+        let mut progress = PutProgress::of(put);
+        if self.may_map() {
+            put_on_loan(self.staging.namespace, put, self.staging.call, &mut progress).await;
+        }
+        if progress.left.start == 0 {
             return self.put_through_chunks(put).await;
         }
-        if done < put.blocks.len() {
-            let rest = put.staged(
-                done..put.blocks.len(),
-                put.parts().skip(outcomes.len()).map(|part| part.data.clone()).collect(),
-            );
+        if !progress.is_done() {
+            let memory = put.parts().skip(progress.outcomes.len()).map(|part| part.data.clone()).collect();
+            let rest = put.staged(progress.left.clone(), memory);
             match self.put_through_chunks(&rest).await {
-                Ok(some) => outcomes.extend(some),
-                Err(error) => outcomes.resize(put.parts().count(), PartOutcome::Refused(error)),
+                Ok(some) => progress.advance(rest.blocks.len(), some),
+                Err(error) => progress.refuse_rest(error),
             }
         }
-        Ok(outcomes)
+        Ok(progress.outcomes)
     }
 
     async fn put_through_chunks(&self, put: &Put<MemorySlice>) -> Result<Vec<PartOutcome>> {
         // Parts that the server has already need no copy at all.
-        let is_staged = !self.namespace.client.shared.reserve_first.load(Ordering::Relaxed);
+        let is_staged = !self.staging.namespace.client.shared.reserve_first.load(Ordering::Relaxed);
         let sizes = put.blocks.iter().filter(|_| is_staged).map(PutBlock::byte_count);
         let Some((pool, chunks)) = self.chunks_for(sizes.collect()).await else {
-            return self.namespace.store(put, &self.rest()).await;
+            return self.staging.namespace.store(put, &self.staging.rest()).await;
         };
         let mut chunks = chunks.into_iter();
-        let mut outcomes = Vec::new();
+        let mut progress = PutProgress::of(put);
         let mut staged = self.stage(&pool, put, chunks.next()).await;
         // The chunks are stored in the order of the prefix, each while the next one is filled.
         while let Some((some, chunk)) = staged {
+            let blocks = some.blocks.len();
             let storing = async move {
-                let call = self.rest();
-                let storing = self.namespace.store(&some, &call);
+                let call = self.staging.rest();
+                let storing = self.staging.namespace.store(&some, &call);
                 match chunk {
                     Some(chunk) => chunk.lend(storing).await,
                     None => storing.await,
@@ -327,15 +317,15 @@ impl<'a> UnsharedCall<'a> {
             let stored;
             (stored, staged) = tokio::join!(storing, self.stage(&pool, put, chunks.next()));
             match stored {
-                Ok(some) => outcomes.extend(some),
-                Err(error) if outcomes.is_empty() => return Err(error),
+                Ok(some) => progress.advance(blocks, some),
+                Err(error) if progress.outcomes.is_empty() => return Err(error),
                 Err(error) => {
-                    outcomes.resize(put.parts().count(), PartOutcome::Refused(error));
+                    progress.refuse_rest(error);
                     break;
                 }
             }
         }
-        Ok(outcomes)
+        Ok(progress.outcomes)
     }
 
     /// Copies some blocks into a chunk, and returns their put. Without a chunk, it names the memory of the engine.

@@ -6,10 +6,10 @@ use std::time::Instant;
 use futures_util::FutureExt as _;
 use kvkeep_core::ids::LeaseId;
 
-use super::item::{GetItem, GetResult};
 use super::sink::RegionSink;
 use crate::call::Call;
 use crate::error::Result;
+use crate::get::item::{GetItem, GetResult};
 use crate::namespace::Namespace;
 use crate::region::MemorySlice;
 use crate::stripes::Stripes;

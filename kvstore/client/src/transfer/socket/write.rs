@@ -14,11 +14,11 @@ use kvkeep_memory::cold_sums::add_cold;
 use kvkeep_proto::v1;
 use kvkeep_proto::v1::envelope::Message;
 
-use super::data::{PutData, ReservedPart};
 use crate::block_protocol::conn::Conn;
 use crate::call::Call;
 use crate::error::{Error, Result};
 use crate::namespace::Namespace;
+use crate::put::{PutData, ReservedPart};
 use crate::stripes::Stripes;
 use crate::transport::{BlockRequest as _, Tries, bounded};
 

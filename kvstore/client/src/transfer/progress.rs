@@ -1,0 +1,69 @@
+//! A large put takes several steps, because the server grants only some blocks at a time. If a step fails, the blocks before it remain
+//! stored, so the caller gets their results, and a refusal for each remaining part.
+
+use std::ops::Range;
+
+use super::reserve::blocks_of_call;
+use crate::call::Call;
+use crate::connection::Greeting;
+use crate::error::Error;
+use crate::namespace::Namespace;
+use crate::put::{PartOutcome, Put, PutData};
+use crate::transport::Tries;
+
+/// What the steps of a put through the socket or from registered memory have in common.
+pub(super) struct PutCall<'a, D> {
+    pub(super) namespace: &'a Namespace,
+    pub(super) put: &'a Put<D>,
+    pub(super) call: &'a Call,
+    pub(super) tries: Tries<'a>,
+    /// Leases on the parts that were already present, until the put ends.
+    pub(super) leases: Vec<u64>,
+}
+
+/// Collects the results for consecutive blocks of a put.
+pub(super) struct PutProgress {
+    /// The blocks without a result.
+    pub(super) left: Range<usize>,
+    /// One result for each part of the blocks before them.
+    pub(super) outcomes: Vec<PartOutcome>,
+    total_parts: usize,
+}
+
+impl PutProgress {
+    pub(super) fn of<D>(put: &Put<D>) -> Self {
+        Self::of_blocks(put, 0..put.blocks.len())
+    }
+
+    pub(super) fn of_blocks<D>(put: &Put<D>, blocks: Range<usize>) -> Self {
+        let total_parts = put.blocks[blocks.clone()].iter().map(|block| block.parts.len()).sum();
+        Self { left: blocks, outcomes: Vec::new(), total_parts }
+    }
+
+    pub(super) fn is_done(&self) -> bool {
+        self.left.is_empty()
+    }
+
+    /// Returns as many of the remaining blocks as fit into one call.
+    pub(super) fn next_step<D: PutData>(&self, put: &Put<D>, hello: &Greeting) -> Range<usize> {
+        self.left.start..self.left.start + blocks_of_call(&put.blocks[self.left.clone()], hello)
+    }
+
+    /// Records the results for the next `blocks` blocks.
+    pub(super) fn advance(&mut self, blocks: usize, outcomes: Vec<PartOutcome>) {
+        self.left.start += blocks;
+        if self.outcomes.is_empty() {
+            // Most puts take one step, and need no second list.
+            self.outcomes = outcomes;
+        } else {
+            self.outcomes.reserve(self.total_parts.saturating_sub(self.outcomes.len()));
+            self.outcomes.extend(outcomes);
+        }
+    }
+
+    /// Ends the put by refusing all parts that have no result.
+    pub(super) fn refuse_rest(&mut self, error: Error) {
+        self.left.start = self.left.end;
+        self.outcomes.resize(self.total_parts, PartOutcome::Refused(error));
+    }
+}

@@ -1,4 +1,4 @@
-//! Get: the check of a request, and one loop that serves it on every transport.
+//! Get: the check of a request, and one loop that streams its parts over gRPC or the block protocol. [`crate::read`] chooses their tiers.
 //!
 //! The server reads parts before the transport needs them, as far as the budget of the instance allows. A client that does not
 //! read cannot keep memory of the arena: after `MAX_HELD` the server releases the parts, and reads them again when the client

@@ -5,12 +5,14 @@
 //! ```
 //! A lookup continues its prefix in each tier in turn. A get asks the slower tiers for the parts that this node lacks, until one has
 //! them. A restore lets each of them copy what is still missing, and then loads the blocks from NVMe into DRAM (`local`).
+//! A get into registered memory takes shortcuts past DRAM where it can (`region`).
 //!
 //! A new tier implements [`SlowTier`], and gets its place in [`ReadPath::new`]. To appear under its own name, it also needs a variant
 //! of [`kvkeep_core::Tier`], a field in the protocol's `LoadEstimate`, and a counter of loaded tokens in `api::load_meter`.
 
 mod archived;
 pub(crate) mod local;
+pub(crate) mod region;
 mod remote;
 mod tier;
 
@@ -78,7 +80,7 @@ pub(crate) struct ReadPlan {
 
 impl ReadPlan {
     /// Lets another node's part arrive in the memory of the client. `None`: use [`ReadPath::fetch`].
-    pub fn fetch_into<'a>(
+    fn fetch_into<'a>(
         &'a self,
         read: &'a PartRead,
         memory: impl Fn() -> Option<ClientMemory>,

@@ -1,4 +1,5 @@
 //! Get into registered memory: the server copies from the slot into the memory of the client, or the NVMe device writes there.
+//! [`crate::read::region`] decides how each part is read. This file divides the parts among tasks, and builds the reply.
 //!
 //! Lower bound for a part of 1 MiB: one copy (1 MiB read, 1 MiB written), which also computes the
 //! checksums, and no system call except for the two messages. From NVMe: a DMA transfer into the region,
@@ -7,14 +8,13 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use kvkeep_core::cancel_flag::{begin_copy, end_copy};
 use kvkeep_core::checksum::RunningSums;
 use kvkeep_core::{Error, ErrorKind, MissReason, PartMeta, Result, Tier};
 use kvkeep_proto::v1;
 use kvkeep_proto::v1::envelope::Message;
 use kvkeep_store::config::VerifyDram;
 use kvkeep_store::get::{Compare, Fetched, PartRead};
-use kvkeep_store::{failpoint, loans, small_reads};
+use kvkeep_store::{failpoint, loans};
 use kvkeep_tiers::client_memory::CancelFlag;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
@@ -25,9 +25,9 @@ use crate::api::Api;
 use crate::api::get::{Get, hit_reply, miss, no_hit};
 use crate::clients::connection::ClientHello;
 use crate::clients::read_budget::ReadBudget;
-use crate::cluster::ClientMemory;
 use crate::config::machine::cores;
 use crate::read::ReadPlan;
+use crate::read::region::{RegionPart, RegionRead};
 
 /// A batch of small parts counts as this many of the reads that a get may have at a time.
 const READS_PER_BATCH: usize = 16;
@@ -106,12 +106,11 @@ impl GetInto {
         Ok((Message::GetIntoReply(v1::GetIntoReply { items, loan }), descriptor))
     }
 
-    /// Reads small parts from NVMe in batches. Returns the hits, and leaves all other items to [`Self::work`].
+    /// Runs the batches of small parts. Returns the hits, and leaves all other items to [`Self::work`].
     async fn read_small_parts(self: &Arc<Self>, tasks: usize, stop: &CancellationToken) -> Result<Vec<v1::GetReply>> {
         let mut hits = Vec::with_capacity(self.get.reads.len());
         if self.get.current
-            && !self.plan.all_in_dram
-            && let Some(len) = small_reads::batch_len(&self.plan.sizes)
+            && let Some(len) = self.reader().batch_len()
         {
             let tasks = (tasks / READS_PER_BATCH).clamp(1, self.get.reads.len().div_ceil(len));
             for some in side_by_side(tasks, || Arc::clone(self).read_batches(len, stop.clone())).await {
@@ -130,19 +129,8 @@ impl GetInto {
             if items.is_empty() || stop.is_cancelled() || tokio::time::Instant::now() >= deadline {
                 return hits;
             }
-            if !self.into[items.clone()].iter().all(Scatter::is_mapped) {
-                continue;
-            }
-            let charge = self.budget.charge_direct(self.plan.sizes[items.clone()].iter().copied().map(u64::from).sum());
-            let Ok(_charge) = tokio::time::timeout_at(deadline, charge).await else { return hits };
-            let deliver = |n: usize, meta: &PartMeta, part: &[u8]| {
-                let into = &self.into[first + n];
-                let is_copied = part.len() as u64 <= into.bytes()
-                    && matches!(into.write(part, None, self.cancel_flag.as_ref()), Ok(Copied::Yes));
-                hits.extend(is_copied.then(|| self.hit(first + n, meta, Tier::Nvme, 0)));
-                is_copied
-            };
-            small_reads::read_batch(&self.api.blocks, self.get.handle, &self.get.reads[items], deliver).await;
+            let delivered = |item: usize, meta: &PartMeta, tier: Tier| hits.push(self.hit(item, meta, tier, 0));
+            self.reader().batch(items, delivered).await;
         }
     }
 
@@ -173,64 +161,33 @@ impl GetInto {
             return Ok(self.missed(item, MissReason::Weights));
         }
         failpoint::at("get_into.begun");
-        let mut _charge = None;
-        if !self.plan.all_in_dram {
-            if let Some(reply) = self.read_direct(item, read).await {
-                return Ok(reply);
-            }
-            if let Some(reply) = self.read_remote(item, read).await {
-                return Ok(reply);
-            }
-            let charge = self.budget.charge(u64::from(self.plan.sizes[item]));
-            let Ok(charge) = tokio::time::timeout_at(self.get.call.deadline, charge).await else {
-                return Ok(self.missed(item, MissReason::Late));
-            };
-            _charge = Some(charge);
-        }
         // A whole part is verified during its copy. If it is damaged, a verifying fetch quarantines it and tries the other tier.
         let mut verify_copy = self.compare == Compare::All && (read.offset, read.length) == (0, 0);
+        let compare = if verify_copy { Compare::None } else { self.compare };
+        let (mut fetched, _charge) = match self.reader().part(item, compare).await {
+            RegionPart::Fetched(fetched, charge) => (fetched, charge),
+            RegionPart::Delivered(meta, tier) => return Ok(self.hit(item, &meta, tier, 0)),
+            RegionPart::Late => return Ok(self.missed(item, MissReason::Late)),
+            RegionPart::Revoked => return Ok(self.revoked(item)),
+        };
         loop {
-            let compare = if verify_copy { Compare::None } else { self.compare };
-            let fetched = self.api.reads.fetch(&self.plan, read.clone(), compare).await;
             if let Some(reply) = self.copy(item, fetched, std::mem::take(&mut verify_copy)).await? {
                 return Ok(reply);
             }
+            fetched = self.api.reads.fetch(&self.plan, read.clone(), self.compare).await;
         }
     }
 
-    /// Lets the device write a part into the region. `None`: the part must be read in another way.
-    async fn read_direct(&self, item: usize, read: &PartRead) -> Option<v1::GetReply> {
-        let blocks = &self.api.blocks;
-        let found = blocks.find_direct(self.get.handle, read)?;
-        let into = self.into[item].io_buf(u64::from(found.len))?;
-        let charge = self.budget.charge_direct(u64::from(found.len));
-        let Ok(_charge) = tokio::time::timeout_at(self.get.call.deadline, charge).await else {
-            return Some(self.missed(item, MissReason::Late));
-        };
-        // The cancel flag is held from before the read until its end.
-        if self.cancel_flag.as_ref().is_some_and(|cancel_flag| !begin_copy(cancel_flag)) {
-            return Some(self.revoked(item));
+    fn reader(&self) -> RegionRead<'_, Scatter> {
+        RegionRead {
+            path: &self.api.reads,
+            plan: &self.plan,
+            reads: &self.get.reads,
+            targets: self.into.as_slice(),
+            cancel_flag: self.cancel_flag.as_ref(),
+            budget: &self.budget,
+            deadline: self.get.call.deadline,
         }
-        let meta = blocks.read_direct(&found, read.key.clone(), into).await;
-        if self.cancel_flag.as_ref().is_some_and(|cancel_flag| !end_copy(cancel_flag)) {
-            return Some(self.revoked(item));
-        }
-        let meta = meta.filter(|_| self.into[item].is_mapped())?;
-        Some(self.hit(item, &meta, Tier::Nvme, 0))
-    }
-
-    /// Receives a part of another node in the region. `None`: the part must be read in another way.
-    async fn read_remote(&self, item: usize, read: &PartRead) -> Option<v1::GetReply> {
-        let into = &self.into[item];
-        let memory =
-            || Some(ClientMemory { buffer: into.io_buf(into.bytes())?, cancel_flag: self.cancel_flag.clone() });
-        let fetching = self.plan.fetch_into(read, memory)?;
-        let charge = self.budget.charge_direct(u64::from(self.plan.sizes[item]));
-        let Ok(_charge) = tokio::time::timeout_at(self.get.call.deadline, charge).await else {
-            return Some(self.missed(item, MissReason::Late));
-        };
-        let meta = fetching.await.filter(|_| into.is_mapped())?;
-        Some(self.hit(item, &meta, Tier::Remote, 0))
     }
 
     /// Lends a part, or copies it into the region. `None`: `verify` was set, and the part is damaged.

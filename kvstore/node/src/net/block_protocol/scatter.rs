@@ -14,6 +14,7 @@ use tokio::task::JoinSet;
 
 use crate::api::Api;
 use crate::clients::regions::UsedRegion;
+use crate::read::region::RegionTarget;
 use crate::tasks::cut_short;
 
 /// The runs of one part, checked.
@@ -60,27 +61,12 @@ impl Scatter {
         self.bytes
     }
 
-    /// Whether all runs are in mapped memory.
-    pub fn is_mapped(&self) -> bool {
-        self.runs.iter().all(|(region, _)| region.is_mapped())
-    }
-
     /// Runs a copy from or to these runs. Without mapped memory it needs system calls, which run on a thread that can block.
     pub async fn copy<T: Send + 'static>(&self, copy: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
         if self.is_mapped() {
             return copy();
         }
         tokio::task::spawn_blocking(copy).await.map_err(|_| cut_short())?
-    }
-
-    /// The memory as the destination of one device read of `len` bytes. It must be one run of whole pages in a mapped region.
-    pub fn io_buf(&self, len: u64) -> Option<IoBuf> {
-        match &self.runs[..] {
-            [(region, runs)] if runs.bytes >= len && runs.count == 1 => {
-                region.io_buf(runs.offset, usize::try_from(len).ok()?)
-            }
-            _ => None,
-        }
     }
 
     /// Copies `from` into the first bytes of the runs, and adds it to `sums`.
@@ -128,6 +114,29 @@ impl Scatter {
         let copied = copy(self);
         let counts = end_copy(cancel_flag);
         copied.map(|()| if counts { Copied::Yes } else { Copied::Revoked })
+    }
+}
+
+impl RegionTarget for Scatter {
+    fn capacity(&self) -> u64 {
+        self.bytes
+    }
+
+    fn is_mapped(&self) -> bool {
+        self.runs.iter().all(|(region, _)| region.is_mapped())
+    }
+
+    fn io_buf(&self, len: u64) -> Option<IoBuf> {
+        match &self.runs[..] {
+            [(region, runs)] if runs.bytes >= len && runs.count == 1 => {
+                region.io_buf(runs.offset, usize::try_from(len).ok()?)
+            }
+            _ => None,
+        }
+    }
+
+    fn fill(&self, part: &[u8], cancel_flag: Option<&CancelFlag>) -> bool {
+        matches!(self.write(part, None, cancel_flag), Ok(Copied::Yes))
     }
 }
 

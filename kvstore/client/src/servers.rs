@@ -39,7 +39,7 @@ pub(crate) struct ServerChoice {
     rounds: u64,
 }
 
-/// See the module.
+/// The servers of an endpoint, with the one that currently receives the calls.
 pub(crate) struct Servers {
     all: Vec<Server>,
     choice: watch::Sender<ServerChoice>,
@@ -69,7 +69,7 @@ impl Servers {
     }
 
     /// Begins a round of pings, because a call has failed.
-    pub(crate) fn doubt(&self) {
+    pub(crate) fn request_pings(&self) {
         self.ping_now.notify_one();
     }
 
@@ -87,7 +87,7 @@ impl Servers {
         let began = self.choice().rounds;
         // The round that is running may have had its answer before the failure.
         while self.all.len() > 1 && self.choice().index == since.index && self.choice().rounds < began + 2 {
-            self.doubt();
+            self.request_pings();
             let _ = choices.changed().await;
         }
         self.choice().index != since.index
@@ -161,7 +161,8 @@ impl Servers {
                 true => tracing::info!(%from, %to, "the client returns to a server that answers again"),
                 false => tracing::warn!(%from, %to, "a server does not answer, so the client uses another one"),
             }
-            (choice.index, choice.failovers) = (index, choice.failovers + u64::from(!answers[current]));
+            choice.index = index;
+            choice.failovers += u64::from(!answers[current]);
         }
         ServerChoice { rounds: choice.rounds + 1, ..choice }
     }
@@ -172,7 +173,7 @@ impl Servers {
     }
 
     /// Notified when a round of pings is wanted at once. `None`: there is only one server.
-    pub(crate) fn doubts(&self) -> Option<Arc<Notify>> {
+    pub(crate) fn ping_requests(&self) -> Option<Arc<Notify>> {
         (self.all.len() > 1).then(|| Arc::clone(&self.ping_now))
     }
 }

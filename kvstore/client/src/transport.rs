@@ -134,13 +134,13 @@ impl ClientInner {
 
     /// Starts to choose among the servers of the endpoint, until the client is dropped.
     pub(crate) fn watch_servers(self: &Arc<Self>) {
-        let (Some(doubts), client) = (self.servers.doubts(), Arc::downgrade(self)) else { return };
+        let (Some(ping_requests), client) = (self.servers.ping_requests(), Arc::downgrade(self)) else { return };
         tokio::spawn(async move {
             let mut answers_since = Vec::new();
             while let Some(client) = client.upgrade() {
                 client.follow(client.servers.ping_all(&client.config, &mut answers_since).await).await;
                 drop(client);
-                let _ = tokio::time::timeout(PING_EVERY, doubts.notified()).await;
+                let _ = tokio::time::timeout(PING_EVERY, ping_requests.notified()).await;
             }
         });
     }

@@ -1,4 +1,5 @@
-//! Decides which piece of which transfer moves next. It has no clock and does no I/O.
+//! An engine's gets and puts compete for one link, so each is divided into *pieces* that are scheduled separately. This module decides
+//! which piece moves next. It has no clock and does no I/O.
 //!
 //! Each direction serves its oldest transfer first, because transfers that share a link evenly all end late.
 
@@ -38,7 +39,8 @@ impl Pieces {
             if n > 0 && last.bytes + bytes > piece_bytes {
                 waiting.push_back(std::mem::replace(&mut last, Piece { range: n..n, bytes: 0 }));
             }
-            (last.range.end, last.bytes) = (n + 1, last.bytes + bytes);
+            last.range.end = n + 1;
+            last.bytes += bytes;
         }
         waiting.push_back(last);
         let bytes = waiting.iter().map(|piece| piece.bytes).sum();
@@ -124,8 +126,10 @@ impl TransferSchedule {
         let transfer = lane.transfers.iter_mut().find(|transfer| transfer.id == id)?;
         let piece = transfer.pieces.waiting.pop_front()?;
         transfer.pieces.bytes -= piece.bytes;
-        (transfer.moving, transfer.moving_bytes) = (transfer.moving + 1, transfer.moving_bytes + piece.bytes);
-        (lane.moving, lane.moving_bytes) = (lane.moving + 1, lane.moving_bytes + piece.bytes);
+        transfer.moving += 1;
+        transfer.moving_bytes += piece.bytes;
+        lane.moving += 1;
+        lane.moving_bytes += piece.bytes;
         self.last_started = direction as usize;
         Some(piece)
     }
@@ -133,8 +137,10 @@ impl TransferSchedule {
     pub(super) fn end(&mut self, direction: Direction, id: u64, piece: &Piece) {
         let lane = &mut self.lanes[direction as usize];
         let Some(transfer) = lane.transfers.iter_mut().find(|transfer| transfer.id == id) else { return };
-        (transfer.moving, transfer.moving_bytes) = (transfer.moving - 1, transfer.moving_bytes - piece.bytes);
-        (lane.moving, lane.moving_bytes) = (lane.moving - 1, lane.moving_bytes - piece.bytes);
+        transfer.moving -= 1;
+        transfer.moving_bytes -= piece.bytes;
+        lane.moving -= 1;
+        lane.moving_bytes -= piece.bytes;
     }
 
     /// Drops the pieces of a transfer that have not started.
@@ -149,7 +155,8 @@ impl TransferSchedule {
     pub(super) fn remove(&mut self, direction: Direction, id: u64) {
         let lane = &mut self.lanes[direction as usize];
         if let Some(gone) = lane.transfers.iter().position(|t| t.id == id).and_then(|at| lane.transfers.remove(at)) {
-            (lane.moving, lane.moving_bytes) = (lane.moving - gone.moving, lane.moving_bytes - gone.moving_bytes);
+            lane.moving -= gone.moving;
+            lane.moving_bytes -= gone.moving_bytes;
         }
     }
 }

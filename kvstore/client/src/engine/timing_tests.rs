@@ -1,4 +1,4 @@
-//! The times that `docs/getting-started/embedding.md` promises for an unreachable server, with default settings and a simulated clock.
+//! The times that `docs/getting-started/embedding.md` states for an unreachable server, with default settings and a simulated clock.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

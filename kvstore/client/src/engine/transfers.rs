@@ -127,7 +127,8 @@ impl TransferScheduler {
                 state.schedule.end(direction, id, &piece);
                 if let Err(miss) = end {
                     state.schedule.give_up(direction, id);
-                    (left, result) = (moving.len(), result.and(Err(miss)));
+                    left = moving.len();
+                    result = result.and(Err(miss));
                 } else {
                     state.progress[direction as usize] = Instant::now();
                 }

@@ -169,7 +169,10 @@ pub(crate) fn divide(sizes: impl Iterator<Item = u64>, chunk_bytes: u64) -> Resu
     for (n, bytes) in sizes.enumerate() {
         match chunks.last_mut() {
             _ if bytes > chunk_bytes => return Err(bytes),
-            Some(last) if used + bytes <= chunk_bytes => (last.end, used) = (n + 1, used + bytes),
+            Some(last) if used + bytes <= chunk_bytes => {
+                last.end = n + 1;
+                used += bytes;
+            }
             _ => {
                 chunks.push(n..n + 1);
                 used = bytes;

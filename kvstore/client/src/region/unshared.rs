@@ -1,4 +1,4 @@
-//! The threads and chunks of a client, which its calls with memory that cannot be shared have in common.
+//! The SDK itself copies memory that the server cannot access. All such calls of a client share these threads and staging chunks.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

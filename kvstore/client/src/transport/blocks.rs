@@ -213,7 +213,7 @@ impl ClientInner {
             self.pool.drop_idle();
             self.files.unmap_unused(Duration::ZERO);
             self.servers.current().connections.iter().for_each(GrpcConnection::doubt);
-            self.servers.doubt();
+            self.servers.request_pings();
             self.forget_route();
         }
     }

@@ -92,7 +92,10 @@ impl DramLoad<'_> {
             tokio::select! {
                 biased;
                 read = reads.next() => match read? {
-                    Ok(read) => (index, bytes) = (index + 1, bytes + read),
+                    Ok(read) => {
+                        index += 1;
+                        bytes += read;
+                    }
                     Err((PartStatus::Throttled, _)) => return None,
                     Err((_, reason)) => return Some(Stop::Unreadable { index, reason }),
                 },
@@ -133,7 +136,8 @@ impl DramLoad<'_> {
 
     /// Counts the blocks that are in DRAM now, and returns their number.
     async fn count(&mut self, digests: &[Digest]) -> usize {
-        (self.reply.blocks, self.reply.bytes) = (0, 0);
+        self.reply.blocks = 0;
+        self.reply.bytes = 0;
         for slice in digests.chunks(SLICE_KEYS) {
             for parts in slice.iter().map(|digest| self.blocks.inventory.located(digest)) {
                 if !parts.is_empty() && parts.iter().all(|part| part.slot.is_some()) {

@@ -137,7 +137,8 @@ impl SlowTier for RemoteTier {
                 return None;
             }
             if prefix.lease.is_some() {
-                (found.lease, found.outcome.leased_blocks) = (prefix.lease, prefix.blocks as u32);
+                found.lease = prefix.lease;
+                found.outcome.leased_blocks = prefix.blocks as u32;
             }
             self.counters.remote_lookup_hits.one();
             if !prefix.is_relayed {

@@ -71,7 +71,8 @@ impl FurtherBlocks {
         }
         let outcome = &mut found.outcome;
         let layout = &found.namespace.layout;
-        (outcome.prefix_blocks, outcome.reason) = (outcome.prefix_blocks + self.blocks, self.reason);
+        outcome.prefix_blocks += self.blocks;
+        outcome.reason = self.reason;
         let end = (outcome.prefix_blocks as usize).min(outcome.statuses.len());
         outcome.statuses[..end].fill(PartStatus::Hit.code());
         found.prefix_tokens = u64::from(outcome.prefix_blocks) * u64::from(layout.tokens_per_block);

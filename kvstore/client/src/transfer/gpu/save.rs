@@ -1,4 +1,5 @@
-//! Saves the blocks of one chunk from a GPU. The server is asked first, so parts that it has, or that another call is writing, stay there.
+//! Saves the blocks of one chunk from a GPU. The server is asked first, so that the GPU need not copy parts that are already stored, or
+//! that another call is writing.
 //!
 //! ```text
 //! reserve ─┬─ the slots are lent ──> the GPU copies to the arena ──> commit: the server computes the checksums

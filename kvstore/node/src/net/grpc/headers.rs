@@ -57,7 +57,7 @@ impl<'a> CallHeaders<'a> {
         self.0.get(USER_AGENT).is_some_and(|agent| String::from_utf8_lossy(agent.as_bytes()).contains(" tonic/0.14."))
     }
 
-    /// The same for the SDK of a release up to 0.4, which names its instance and its tenant only in a hello.
+    /// Whether they could come from the SDK of a release up to 0.4, which names its instance and its tenant only in a hello.
     pub fn fit_released_sdk(self) -> bool {
         self.fit_sdk() && !self.0.contains_key(INSTANCE_KEY)
     }

@@ -165,7 +165,7 @@ impl Admin {
                 Command::CancelDrain => drain(&*log, node, false, COPIES).await.map(drop),
                 Command::Restore => restore(&*log, node).await,
                 Command::Remove => {
-                    let removal = Removal { log: &*log, node, copies: COPIES, has_durable_data };
+                    let removal = Removal { log: &*log, node, copies: COPIES, needs_durability };
                     removal.commit(false).await?;
                     removal.wait_until_left().await
                 }
@@ -327,6 +327,6 @@ impl Admin {
     }
 }
 
-fn has_durable_data(_: &SessionName, session: &Session) -> bool {
+fn needs_durability(_: &SessionName, session: &Session) -> bool {
     needed(session).next().is_some()
 }

@@ -18,8 +18,12 @@ const FILE_BYTES: u64 = 8 << 20;
 /// The file grows in such steps, so that it takes what there is, and few commits change it.
 const STEP_BYTES: u64 = 256 << 10;
 
-/// Returns the table's space to the file system at the commit. It does not wait for a backup.
-pub const EMPTY_TABLE: &str = "LOCK TABLE kvkeep_reserve NOWAIT; TRUNCATE kvkeep_reserve; COMMIT";
+/// Returns the table's space to the file system at the commit.
+///
+/// Autovacuum yields its lock only to a statement that has waited for `deadlock_timeout`, by default 1 s. The first lock waits that out, in
+/// a mode that does not conflict with readers. `TRUNCATE` does conflict with them, and gives up quickly because a backup can take hours.
+pub const EMPTY_TABLE: &str = "SET LOCAL lock_timeout = '3s'; LOCK TABLE kvkeep_reserve IN SHARE ROW EXCLUSIVE MODE;
+    SET LOCAL lock_timeout = '50ms'; TRUNCATE kvkeep_reserve; COMMIT";
 
 pub struct ReserveFile {
     database: PathBuf,

@@ -38,7 +38,7 @@ const TOO_LONG: [&str; 6] = [
 #[derive(Clone)]
 pub struct Engine {
     http: reqwest::Client,
-    /// Without `/v1`, and without a slash at the end.
+    /// The engine's URL without `/v1`, and without a slash at the end.
     address: String,
     has_key: bool,
     max_reply_bytes: usize,
@@ -95,29 +95,29 @@ impl Engine {
         self.send(self.request(Method::GET, path, HeaderMap::new())).await
     }
 
-    /// As [`Self::get`], with the headers of a client's request.
+    /// Sends a GET with the headers of a client's request.
     pub async fn get_for(&self, report: &Report, path: &str) -> Result<Response> {
         let mut headers = report.headers.clone();
         headers.remove(ACCEPT_ENCODING);
         self.send(self.request(Method::GET, path, headers)).await
     }
 
-    /// As [`Self::get`].
+    /// Posts JSON, and returns the reply with any status, unless the engine refuses the gateway's key.
     pub async fn post(&self, path: &str, body: &impl Serialize) -> Result<Response> {
         self.post_with(path, body, HeaderMap::new()).await
     }
 
-    /// As [`Self::get`], with the headers of a client's request.
+    /// Posts JSON with the headers of a client's request.
     pub async fn post_for(&self, report: &Report, path: &str, body: impl Serialize) -> Result<Response> {
         self.post_with(path, body, report.headers.clone()).await
     }
 
-    /// As [`Self::get`]. A body that is passed by value is freed before the wait.
+    /// Posts JSON with these headers. A body that is passed by value is freed before the wait.
     pub async fn post_with(&self, path: &str, body: impl Serialize, headers: HeaderMap) -> Result<Response> {
         self.post_json(path, serialized(body)?, headers).await
     }
 
-    /// As [`Self::get`].
+    /// Posts serialized JSON, and returns the reply with any status, unless the engine refuses the gateway's key.
     pub async fn post_json(&self, path: &str, json: Bytes, mut headers: HeaderMap) -> Result<Response> {
         headers.remove(ACCEPT_ENCODING);
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));

@@ -13,7 +13,7 @@ use crate::meters;
 pub struct Report {
     /// Known once the request's key is.
     pub tenant: OnceLock<String>,
-    /// Those of the client that go to the engine.
+    /// The client's headers that go to the engine.
     pub headers: HeaderMap,
     pub outcome: Mutex<RequestOutcome>,
 }

@@ -12,7 +12,7 @@ pub enum RouteKind {
     Own,
     /// Uses the cache.
     Generation,
-    /// The same in Anthropic's format.
+    /// Generates in Anthropic's format, and uses the cache.
     Messages,
     /// Computes a prompt without generating.
     Pooling,

@@ -10,11 +10,11 @@ use axum::response::Response;
 use serde_json::{Value, json};
 
 use super::fields::{self, Fields};
-use super::generation::Asker;
+use super::generation::ChatClient;
 use super::request::ResponseRequest;
 use super::summary::{self, Length, MIN_TOKENS};
 use super::visible::Visible;
-use super::{Caller, Gateway, input, prefill, sealed, unix_seconds};
+use super::{Caller, Gateway, encrypted_content, input, prefill, unix_seconds};
 use crate::error::{ApiError, Result, json_response};
 use crate::ids::LogId;
 use crate::item::{Item, ItemBody, ItemStatus, Speaker};
@@ -30,13 +30,13 @@ pub async fn route(State(gateway): State<Arc<Gateway>>, mut caller: Caller) -> R
     gateway.scope(&caller.access)?;
     let items = input::parse("input", caller.body.shift_remove("input").filter(|input| !input.is_null()), true)?;
     let mut body = std::mem::take(&mut caller.body);
-    let ResponseRequest { continues, cache: mut wish, .. } =
+    let ResponseRequest { continues, cache: mut options, .. } =
         ResponseRequest::parse(Fields::new("", body.clone()), &gateway)?;
     if matches!(continues, Continues::Conversation(_)) {
         return Err(ApiError::unsupported("conversation", "this route for conversations. Use 'context_management'"));
     }
-    let input = input::resolve(&gateway, &caller, items, &mut wish.users).await?;
-    let opening = Opening { continues, input, users: wish.users, may_truncate: true, ..Opening::default() };
+    let input = input::resolve(&gateway, &caller, items, &mut options.users).await?;
+    let opening = Opening { continues, input, users: options.users, may_truncate: true, ..Opening::default() };
     let lineage = input::read_lineage(&gateway, &caller, "input", opening).await?;
     if let Some(id) = lineage.previous {
         let previous = gateway.store.response(&caller.access, id).await?;
@@ -48,15 +48,16 @@ pub async fn route(State(gateway): State<Arc<Gateway>>, mut caller: Caller) -> R
     let mut request = ResponseRequest::parse(Fields::new("", body), &gateway)?;
     // The Agents SDK insists on the name of one of OpenAI's models here.
     let model = gateway.served_model(request.model.as_deref()).await?;
-    let mut asker = Asker::new(&gateway, &caller, &model, request.chat, request.instructions, request.tools);
-    asker.equip(&lineage.items, &request.settings)?;
+    let mut chat_client = ChatClient::new(&gateway, &caller, &model, request.chat, request.instructions, request.tools);
+    chat_client.load_tools(&lineage.items, &request.settings)?;
     let id = lineage.id.new_member("resp");
     request.cache.users.quoted.extend(&lineage.users);
-    asker.turn.session = request.cache.session_for_erasure(&gateway, &caller, &id).await;
+    chat_client.turn.session = request.cache.session_for_erasure(&gateway, &caller, &id).await;
     let length = summary_length(None, request.settings["max_output_tokens"].as_u64());
     let visible = Visible::new(&lineage.items.iter().collect::<Vec<_>>(), lineage.leading, lineage.cut);
-    let Compacted { item, usage } = compact(&asker, lineage.id, &visible, first_open(&visible.bodies), length).await?;
-    prefill::compaction(asker, &item);
+    let Compacted { item, usage } =
+        compact(&chat_client, lineage.id, &visible, first_open(&visible.bodies), length).await?;
+    prefill::compaction(chat_client, &item);
     let output: Vec<_> =
         lineage.items.iter().filter(|item| item.speaker() == Some(Speaker::User)).chain([&item]).collect();
     Ok(json_response(
@@ -73,13 +74,13 @@ pub fn summary_length(threshold: Option<u64>, cap: Option<u64>) -> Length {
 
 pub struct Compacted {
     pub item: Item,
-    /// That of the last request.
+    /// The token counts of the last request to the engine.
     pub usage: Value,
 }
 
 /// Summarizes what precedes `open`, and carries the rest as it is.
 pub async fn compact(
-    asker: &Asker,
+    chat_client: &ChatClient,
     log: LogId,
     visible: &Visible<'_>,
     open: usize,
@@ -88,7 +89,7 @@ pub async fn compact(
     if visible.bodies.is_empty() {
         return Err(fields::missing("input"));
     }
-    let summary = summary::summarize(asker, visible, open, length).await?;
+    let summary = summary::summarize(chat_client, visible, open, length).await?;
     let mut carried = Vec::new();
     for (index, &body) in visible.bodies[..open].iter().enumerate() {
         if visible.is_lasting(index) && !carried.contains(body) {
@@ -97,7 +98,7 @@ pub async fn compact(
     }
     carried.push(summary.message);
     carried.extend(visible.bodies[open..].iter().copied().cloned());
-    let mut item = Item::new(log, sealed::seal(&asker.gateway.scope(&asker.access)?, carried)?);
+    let mut item = Item::new(log, encrypted_content::seal(&chat_client.gateway.scope(&chat_client.access)?, carried)?);
     if !summary.is_complete {
         item.status = ItemStatus::Incomplete;
         tracing::warn!(

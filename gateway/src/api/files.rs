@@ -81,7 +81,7 @@ pub async fn delete(State(gateway): State<Arc<Gateway>>, caller: Caller) -> Resu
     Ok(json_response(&json!({"id": caller.id(0), "object": "file", "deleted": true})))
 }
 
-/// Also returns the name and the bytes of the file.
+/// Returns the fields of a multipart form, and the name and bytes of its file.
 async fn read_form(headers: &HeaderMap, body: Bytes) -> anyhow::Result<(Fields, Option<(String, Bytes)>)> {
     let boundary =
         multer::parse_boundary(headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default())?;

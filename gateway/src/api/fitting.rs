@@ -12,9 +12,9 @@ use std::borrow::Cow;
 use serde_json::Value;
 
 use super::compaction::{self, Compacted};
-use super::generation::{Asker, Generation};
+use super::context_length::{self, Context, is_too_long};
+use super::generation::{ChatClient, Generation};
 use super::output::Output;
-use super::room::{self, Context, is_too_long};
 use super::streams::BodyWriter;
 use super::tools::restriction::Restriction;
 use super::visible::Visible;
@@ -28,7 +28,7 @@ const MIN_ITEM_BYTES: usize = 256;
 
 /// What a request allows if its history is too long.
 #[derive(Clone, Copy)]
-pub struct Remedies {
+pub struct OverflowPolicy {
     pub may_truncate: bool,
     pub compact_threshold: Option<u64>,
 }
@@ -46,25 +46,25 @@ pub struct FittedAnswer {
 impl FittedAnswer {
     /// A compaction that precedes the answer goes to `output`.
     pub async fn start(
-        asker: &mut Asker,
+        chat_client: &mut ChatClient,
         lineage: &Lineage,
-        remedies: Remedies,
+        overflow: OverflowPolicy,
         restriction: Option<Restriction>,
         output: &mut Output,
     ) -> Result<Self> {
         let items: Vec<_> = lineage.items.iter().collect();
-        if !remedies.may_truncate && remedies.compact_threshold.is_none() {
-            let body = asker.body(asker.messages(&Visible::new(&items, lineage.leading, 0).bodies));
-            let started = Generation::start(asker, body, restriction).await;
+        if !overflow.may_truncate && overflow.compact_threshold.is_none() {
+            let body = chat_client.body(chat_client.messages(&Visible::new(&items, lineage.leading, 0).bodies));
+            let started = Generation::start(chat_client, body, restriction).await;
             let generation = with_advice(started, "With truncation=\"auto\", the oldest turns are left out.")?;
             return Ok(Self { generation, messages: None, context: Context(None), cut: 0 });
         }
         let turn = turn_start(lineage);
         let former = lineage.former_cut.as_ref().and_then(|id| items.iter().position(|item| item.id == *id));
         let cut = former.unwrap_or(lineage.cut).min(truncation::last_cut(&truncation::bodies(&items), turn));
-        let context = Context::of(asker).await;
-        let mut fitter = Fitter { asker, lineage, items, context, restriction };
-        let started = match remedies.compact_threshold {
+        let context = Context::of(chat_client).await;
+        let mut fitter = Fitter { chat_client, lineage, items, context, restriction };
+        let started = match overflow.compact_threshold {
             Some(threshold) => fitter.compact(cut, turn, threshold, output).await.map(|it| Self { cut, ..it }),
             None => fitter.truncate(cut, turn).await,
         };
@@ -75,20 +75,26 @@ impl FittedAnswer {
     }
 
     /// Returns whether the answer lacked room only because the length of the context was unknown, so that it is worth repeating.
-    pub async fn read(self, asker: &Asker, output: &mut Output, client: Option<&BodyWriter>) -> Result<bool> {
-        self.generation.read(&asker.gateway, output, client).await?;
+    pub async fn read(
+        self,
+        chat_client: &ChatClient,
+        output: &mut Output,
+        client: Option<&BodyWriter>,
+    ) -> Result<bool> {
+        self.generation.read(&chat_client.gateway, output, client).await?;
         output.close_all();
         let Some(messages) = self.messages else { return Ok(false) };
         let mut context = self.context;
-        Ok(context.has_cut_off(asker, messages, output).await
+        Ok(context.has_cut_off(chat_client, messages, output).await
             && context != self.context
-            && output.usage["output_tokens"].as_u64() < context.0.map(|tokens| room::room(asker, tokens)))
+            && output.usage["output_tokens"].as_u64()
+                < context.0.map(|tokens| context_length::room(chat_client, tokens)))
     }
 }
 
 /// In its methods, `turn` is the index of the first item that must stay as it is.
 struct Fitter<'a> {
-    asker: &'a mut Asker,
+    chat_client: &'a mut ChatClient,
     lineage: &'a Lineage,
     items: Vec<&'a Item>,
     context: Context,
@@ -140,7 +146,7 @@ impl Fitter<'_> {
                 continue;
             }
             let length = compaction::summary_length(Some(threshold), None);
-            let compacted = compaction::compact(self.asker, self.lineage.id, &visible, open, length).await;
+            let compacted = compaction::compact(self.chat_client, self.lineage.id, &visible, open, length).await;
             let Compacted { item, usage } = match compacted {
                 Ok(compacted) => compacted,
                 // The client can repeat the turn, which is better than an answer without the history.
@@ -171,10 +177,10 @@ impl Fitter<'_> {
         let mut items: Vec<_> = visible.bodies.iter().copied().map(Cow::Borrowed).collect();
         // With powers of two, consecutive turns usually arrive at the same text, and find its KV cache.
         let mut max_bytes = visible.history_bytes(turn).next_power_of_two();
-        let mut started = Err(room::exceeded(String::new()));
+        let mut started = Err(context_length::exceeded(String::new()));
         while is_too_long(&started) && max_bytes > MIN_ITEM_BYTES {
             max_bytes /= 2;
-            let shorter = visible.abridged(turn, max_bytes, &self.asker.tools);
+            let shorter = visible.abridged(turn, max_bytes, &self.chat_client.tools);
             if shorter != items {
                 items = shorter;
                 started = self.with_room(&borrowed(&items), visible).await;
@@ -196,27 +202,34 @@ impl Fitter<'_> {
     }
 
     async fn with_room(&self, bodies: &[&ItemBody], visible: &Visible<'_>) -> Result<FittedAnswer> {
-        let room = self.context.check(self.asker, bodies, visible.leading_bytes()).await?;
+        let room = self.context.check(self.chat_client, bodies, visible.leading_bytes()).await?;
         self.send(bodies, room).await
     }
 
     /// `room` is what the answer has at least, if that is known and enough.
     async fn send(&self, bodies: &[&ItemBody], room: Option<u64>) -> Result<FittedAnswer> {
-        let asker = &*self.asker;
-        let mut started = Generation::start(asker, asker.body(asker.messages(bodies)), self.restriction.clone()).await;
-        if is_too_long(&started) && room.is_some() && asker.max_tokens() > room {
+        let chat_client = &*self.chat_client;
+        let mut started =
+            Generation::start(chat_client, chat_client.body(chat_client.messages(bodies)), self.restriction.clone())
+                .await;
+        if is_too_long(&started) && room.is_some() && chat_client.max_tokens() > room {
             // vLLM and SGLang refuse a limit beyond the end of the context, where the answer ends anyway.
-            let mut body = asker.body(asker.messages(bodies));
+            let mut body = chat_client.body(chat_client.messages(bodies));
             body.shift_remove("max_tokens");
-            started = Generation::start(asker, body, self.restriction.clone()).await;
+            started = Generation::start(chat_client, body, self.restriction.clone()).await;
         }
-        Ok(FittedAnswer { generation: started?, messages: Some(asker.messages(bodies)), context: self.context, cut: 0 })
+        Ok(FittedAnswer {
+            generation: started?,
+            messages: Some(chat_client.messages(bodies)),
+            context: self.context,
+            cut: 0,
+        })
     }
 
     /// A prompt with another beginning gets another session.
     fn switch_session(&mut self) {
         if let Some([_, session]) = &self.lineage.sessions {
-            self.asker.turn.session = Some(session.clone());
+            self.chat_client.turn.session = Some(session.clone());
         }
     }
 }

@@ -11,7 +11,7 @@ use hyper_util::rt::TokioIo;
 use kvkeep_core::types::RequestKind;
 use serde_json::{Map, Value, json};
 
-use super::kv_sessions::CacheWish;
+use super::kv_sessions::CacheOptions;
 use super::relay::{relay, relay_turn};
 use super::{Caller, Gateway, messages};
 use crate::error::{ApiError, Result, json_response, quoted};
@@ -32,7 +32,7 @@ pub async fn route(State(gateway): State<Arc<Gateway>>, mut caller: Caller, requ
         RouteKind::Pooling => {
             let mut body = std::mem::take(&mut caller.body);
             caller.isolate(&mut body);
-            gateway.cache.make_way().await;
+            gateway.cache.wait_for_slot_saves().await;
             let reply = gateway.engine.post_for(&caller.report, &caller.target(), body).await?;
             relay(&gateway, &caller, reply).await
         }
@@ -70,7 +70,7 @@ pub async fn model(State(gateway): State<Arc<Gateway>>, caller: Caller) -> Resul
 async fn generation(gateway: &Gateway, mut caller: Caller) -> Result<Response> {
     let mut body = std::mem::take(&mut caller.body);
     caller.isolate(&mut body);
-    let turn = CacheWish::of(&body).turn(gateway, &caller, kind_of(&body), || beginning_of(&body)).await;
+    let turn = CacheOptions::of(&body).turn(gateway, &caller, kind_of(&body), || beginning_of(&body)).await;
     // Only llama-server reports the counts of a stream unasked.
     let asks_for_usage = gateway.has_metrics
         && body.get("stream") == Some(&true.into())
@@ -96,7 +96,7 @@ async fn unchanged(gateway: &Gateway, mut caller: Caller, request: Request) -> R
     let method = request.method().clone();
     let is_unknown = caller.route.kind == RouteKind::Unknown;
     if is_unknown && method == Method::POST {
-        gateway.cache.make_way().await;
+        gateway.cache.wait_for_slot_saves().await;
     }
     // Another protocol, such as h2c, could carry requests that the gateway does not see.
     let is_websocket =

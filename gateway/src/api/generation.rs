@@ -1,4 +1,7 @@
-//! Lets the engine answer a history.
+//! Sends a history to the engine as a chat completion, and reads the answer.
+//!
+//! One turn can take several requests, for example to count tokens or to write a summary. A [`ChatClient`] holds the
+//! settings that they share, and a [`Generation`] is one running request.
 
 use std::sync::Arc;
 
@@ -25,7 +28,7 @@ const PROMPT_PARAMETERS: [&str; 4] = ["model", "cache_salt", "chat_template_kwar
 
 /// All that a request to the engine needs, apart from its items.
 #[derive(Clone)]
-pub struct Asker {
+pub struct ChatClient {
     pub gateway: Arc<Gateway>,
     pub access: Access,
     pub turn: Turn,
@@ -35,7 +38,7 @@ pub struct Asker {
     pub tools: Arc<Toolbox>,
 }
 
-impl Asker {
+impl ChatClient {
     pub fn new(
         gateway: &Arc<Gateway>,
         caller: &Caller,
@@ -60,7 +63,7 @@ impl Asker {
     }
 
     /// Adds the tools that a history brings, and applies the request's choice among all tools.
-    pub fn equip(&mut self, items: &[Item], settings: &Map<String, Value>) -> Result<Option<Restriction>> {
+    pub fn load_tools(&mut self, items: &[Item], settings: &Map<String, Value>) -> Result<Option<Restriction>> {
         Arc::make_mut(&mut self.tools).load(&Visible::new(&items.iter().collect::<Vec<_>>(), 0, 0).bodies);
         let (choice, restriction) =
             choice::translate(&settings["tool_choice"], &self.tools, self.gateway.cache.engine_takes_named_tool())?;
@@ -85,18 +88,18 @@ impl Asker {
         .unwrap_or_default()
     }
 
-    /// For plain text of at most this length, after the same preamble.
+    /// Returns a client that asks for plain text of at most this length, after the same preamble.
     pub fn for_text(&self, tokens: u64) -> Self {
-        let mut asker = self.clone();
-        asker.chat.retain(|name, _| {
+        let mut chat_client = self.clone();
+        chat_client.chat.retain(|name, _| {
             PROMPT_PARAMETERS.contains(&name.as_str())
                 || ["stream", "stream_options", "temperature", "seed"].contains(&name.as_str())
         });
-        asker.chat.insert("max_tokens".to_owned(), tokens.into());
-        if asker.has_tools() {
-            asker.chat.insert("tool_choice".to_owned(), "none".into());
+        chat_client.chat.insert("max_tokens".to_owned(), tokens.into());
+        if chat_client.has_tools() {
+            chat_client.chat.insert("tool_choice".to_owned(), "none".into());
         }
-        asker
+        chat_client
     }
 
     /// For prompts that diverge from the history. They become branches of its session, so that a deletion finds the blocks of all.
@@ -141,14 +144,18 @@ pub struct Generation {
     chunks: Chunks,
     running: RunningTurn,
     must_call: bool,
-    /// With the request that is repeated if the model violates it.
+    /// The restriction on tool calls, and the request that is repeated if the model violates it.
     restriction: Option<(Restriction, Turn, Map<String, Value>)>,
 }
 
 impl Generation {
-    pub async fn start(asker: &Asker, body: Map<String, Value>, restriction: Option<Restriction>) -> Result<Self> {
-        let restriction = restriction.map(|allowed| (allowed, asker.turn.clone(), body.clone()));
-        Ok(Self { restriction, ..Self::send(&asker.gateway, &asker.turn, body).await? })
+    pub async fn start(
+        chat_client: &ChatClient,
+        body: Map<String, Value>,
+        restriction: Option<Restriction>,
+    ) -> Result<Self> {
+        let restriction = restriction.map(|allowed| (allowed, chat_client.turn.clone(), body.clone()));
+        Ok(Self { restriction, ..Self::send(&chat_client.gateway, &chat_client.turn, body).await? })
     }
 
     async fn send(gateway: &Gateway, turn: &Turn, mut body: Map<String, Value>) -> Result<Self> {

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::fields::{Fields, each, missing};
 use super::tools::definitions;
-use super::{Caller, Gateway, sealed};
+use super::{Caller, Gateway, encrypted_content};
 use crate::database::files::FileRow;
 use crate::database::users;
 use crate::error::{ApiError, Result, quoted};
@@ -84,7 +84,7 @@ pub async fn resolve(
             }
         };
         match &mut body {
-            ItemBody::Compaction { .. } => sealed::open(&gateway.scope(&caller.access)?, &mut body)?,
+            ItemBody::Compaction { .. } => encrypted_content::open(&gateway.scope(&caller.access)?, &mut body)?,
             ItemBody::Message { content: parts, .. }
             | ItemBody::FunctionCallOutput { output: ToolOutput::Parts(parts), .. }
             | ItemBody::CustomToolCallOutput { output: ToolOutput::Parts(parts), .. } => {
@@ -110,7 +110,7 @@ pub async fn read_lineage(gateway: &Gateway, caller: &Caller, param: &str, turn:
     let mut lineage =
         gateway.store.begin(&caller.access, turn).await.map_err(|error| unknown_source(&continues, error))?;
     for item in lineage.items[..lineage.first_input].iter_mut().filter(|item| item.body.is_compaction()) {
-        sealed::open(&gateway.scope(&caller.access)?, &mut item.body)?;
+        encrypted_content::open(&gateway.scope(&caller.access)?, &mut item.body)?;
     }
     check_tool_outputs(param, &lineage.items, lineage.first_input).map(|()| lineage)
 }

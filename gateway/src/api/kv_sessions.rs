@@ -1,4 +1,5 @@
-//! What a client says about its KV cache. None of it changes a prompt, or fails a request.
+//! Reads the options with which a client names the session of its KV cache, or asks to retain it. They never change a
+//! prompt or fail a request.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +20,7 @@ const NAMED_TTL: Duration = jobs::RETENTION;
 /// The longer of the two times that `cache_control` can ask for.
 const HOUR: Duration = Duration::from_secs(3600);
 
-pub struct CacheWish {
+pub struct CacheOptions {
     pub users: EndUsers,
     key: Option<String>,
     retention: Option<Duration>,
@@ -29,7 +30,7 @@ pub struct CacheWish {
     forbids_storing: bool,
 }
 
-impl CacheWish {
+impl CacheOptions {
     pub fn of(body: &Map<String, Value>) -> Self {
         let text = |name: &str| body.get(name)?.as_str().filter(|text| !text.is_empty()).map(str::to_owned);
         let is_retained = text("prompt_cache_retention").is_some_and(|time| time == "24h");
@@ -44,11 +45,11 @@ impl CacheWish {
 
     /// For Anthropic's Messages, with the values of all their fields `cache_control`.
     pub fn of_message(body: &Map<String, Value>, controls: &[&Value]) -> Self {
-        let mut wish = Self { is_marked: !controls.is_empty(), ..Self::of(body) };
+        let mut options = Self { is_marked: !controls.is_empty(), ..Self::of(body) };
         let user = body.get("metadata").and_then(|metadata| metadata["user_id"].as_str());
-        wish.users.names.extend(user.filter(|user| !user.is_empty()).map(str::to_owned));
-        wish.retention = wish.retention.or(controls.iter().any(|control| control["ttl"] == "1h").then_some(HOUR));
-        wish
+        options.users.names.extend(user.filter(|user| !user.is_empty()).map(str::to_owned));
+        options.retention = options.retention.or(controls.iter().any(|control| control["ttl"] == "1h").then_some(HOUR));
+        options
     }
 
     /// For a request that passes through.

@@ -5,9 +5,11 @@
 //! commits them before the last event is sent.
 
 pub mod compaction;
+mod context_length;
 pub mod conversations;
 mod dialect;
 mod draft;
+mod encrypted_content;
 mod events;
 mod fields;
 pub mod files;
@@ -25,8 +27,6 @@ mod prompt;
 mod relay;
 mod request;
 pub mod responses;
-mod room;
-mod sealed;
 mod streams;
 mod summary;
 mod tools;
@@ -44,9 +44,9 @@ use bytes::Bytes;
 use serde_json::{Map, Value};
 use tokio::sync::Semaphore;
 
+use self::context_length::ObservedContexts;
 use self::dialect::Dialect;
 use self::fields::Fields;
-use self::room::ObservedContexts;
 use crate::args::{Args, Limits};
 use crate::cache::Cache;
 use crate::database::{Database, DatabaseStore, Scope};

@@ -32,7 +32,7 @@ impl TextKind {
 }
 
 pub struct OpenItem {
-    /// Its place in the output.
+    /// The item's position in the output.
     pub index: usize,
     id: String,
     /// `None` for an item that is complete from the start.
@@ -137,7 +137,7 @@ impl OpenItem {
     }
 }
 
-/// Each token has one, so it is written without building a `Value`.
+/// An event about an item. Every token causes one, so it is written without building a `Value`.
 struct ItemEvent<'a, Payload> {
     item: &'a OpenItem,
     field: &'a str,

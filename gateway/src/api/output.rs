@@ -58,7 +58,7 @@ pub struct Output {
     log: LogId,
     open: Vec<(Channel, OpenItem)>,
     held: Vec<HeldCall>,
-    /// Those of tokens whose text has not arrived yet, such as the first bytes of a character.
+    /// The log probabilities of tokens whose text has not arrived yet, such as the first bytes of a character.
     logprobs: Vec<LogProb>,
     finish_reason: Option<String>,
     pub usage: Value,
@@ -153,7 +153,7 @@ impl Output {
         }
     }
 
-    /// Its usage counts only if there is no answer, because clients read the size of their context from it.
+    /// A compaction's usage counts only if there is no answer, because clients read the size of their context from it.
     pub fn add_compaction(&mut self, item: Item, usage: Value) {
         for kind in ["response.output_item.added", "response.output_item.done"] {
             self.events.push(kind, || json!({"output_index": self.items.len(), "item": item}));

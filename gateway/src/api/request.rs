@@ -6,7 +6,7 @@ use serde_json::{Map, Value, json};
 use super::Gateway;
 use super::fields::{Fields, fill_in};
 use super::input::{self, InputItem};
-use super::kv_sessions::CacheWish;
+use super::kv_sessions::CacheOptions;
 use super::tools::{Toolbox, definitions};
 use crate::error::{ApiError, Result, quoted};
 use crate::store::Continues;
@@ -29,7 +29,7 @@ pub struct ResponseRequest {
     pub input: Vec<InputItem>,
     pub model: Option<String>,
     pub instructions: Option<String>,
-    pub cache: CacheWish,
+    pub cache: CacheOptions,
     pub metadata: Map<String, Value>,
     pub is_stored: bool,
     pub is_streamed: bool,
@@ -65,7 +65,7 @@ enum Truncation {
 
 impl ResponseRequest {
     pub fn parse(mut body: Fields, gateway: &Gateway) -> Result<Self> {
-        let cache = CacheWish::of(body.rest());
+        let cache = CacheOptions::of(body.rest());
         let has_database = gateway.database.is_some();
         let given = WITH_DATABASE.iter().filter_map(|&name| Some((name.to_owned(), body.value(name)?)));
         let repeated: Map<_, _> = given.filter(|_| has_database).collect();

@@ -5,9 +5,9 @@
 
 use serde_json::{Value, json};
 
-use super::generation::Asker;
+use super::context_length::{self, Context, is_too_long};
+use super::generation::ChatClient;
 use super::prompt;
-use super::room::{self, Context, is_too_long};
 use super::tools::{Toolbox, to_function};
 use super::visible::{ACKNOWLEDGEMENT, Visible};
 use crate::error::{ApiError, Result};
@@ -27,7 +27,7 @@ const BYTES_PER_TOKEN: u64 = 2;
 #[derive(Clone, Copy)]
 pub struct Length {
     pub first: u64,
-    /// For the repetition of one that was cut off.
+    /// The token limit for repeating a summary that was cut off.
     pub second: u64,
 }
 
@@ -36,7 +36,7 @@ pub struct Summary {
     pub message: ItemBody,
     /// `false`: it was cut off, or builds on a piece that was.
     pub is_complete: bool,
-    /// That of the last request.
+    /// The token counts of the last request to the engine.
     pub usage: Value,
 }
 
@@ -67,8 +67,9 @@ impl Step<'_> {
 }
 
 /// Summarizes the items before `end`.
-pub async fn summarize(asker: &Asker, visible: &Visible<'_>, end: usize, length: Length) -> Result<Summary> {
-    let mut writer = SummaryWriter { asker: asker.clone(), context: Context::of(asker).await, length };
+pub async fn summarize(chat_client: &ChatClient, visible: &Visible<'_>, end: usize, length: Length) -> Result<Summary> {
+    let mut writer =
+        SummaryWriter { chat_client: chat_client.clone(), context: Context::of(chat_client).await, length };
     let (instructions, history) =
         visible.bodies[..end].split_at((0..end).take_while(|it| visible.is_lasting(*it)).count());
     let mut steps = steps_of(history);
@@ -80,12 +81,12 @@ pub async fn summarize(asker: &Asker, visible: &Visible<'_>, end: usize, length:
         let is_complete = former.as_ref().is_none_or(|former| former.is_complete);
         let written = writer.write(&conversation(instructions, former.as_ref(), &steps[..piece]), is_complete).await;
         if is_too_long(&written) {
-            writer.asker.leave_history();
+            writer.chat_client.leave_history();
             let tokens = writer.length.first;
             if piece > 1 {
                 piece /= 2;
             } else if steps[0].bytes() > BYTES_PER_TOKEN * tokens.max(MIN_TOKENS) {
-                let halves = steps[0].halves(&asker.tools);
+                let halves = steps[0].halves(&chat_client.tools);
                 steps.splice(..1, halves);
             } else if tokens > MIN_TOKENS {
                 writer.length = Length { first: MIN_TOKENS.max(tokens / 2), second: tokens };
@@ -140,7 +141,7 @@ fn transcript(body: &ItemBody, tools: &Toolbox) -> String {
 }
 
 struct SummaryWriter {
-    asker: Asker,
+    chat_client: ChatClient,
     context: Context,
     length: Length,
 }
@@ -171,9 +172,9 @@ impl SummaryWriter {
 
     /// The task follows the history, so that the engine has all but the task in its cache.
     async fn ask(&mut self, items: &[ItemBody], words: u64, tokens: u64) -> Result<Summary> {
-        let mut asker = self.asker.for_text(tokens);
+        let mut chat_client = self.chat_client.for_text(tokens);
         // Reasoning could use up the tokens.
-        if let Value::Object(options) = asker.chat.entry("chat_template_kwargs").or_insert_with(|| json!({})) {
+        if let Value::Object(options) = chat_client.chat.entry("chat_template_kwargs").or_insert_with(|| json!({})) {
             options.insert("enable_thinking".to_owned(), false.into());
         }
         let mut bodies: Vec<_> = items.iter().collect();
@@ -182,9 +183,9 @@ impl SummaryWriter {
         content.push(Content::InputText { text: format!("{TASK} {words} words.") });
         let task = ItemBody::Message { role: Speaker::User, content };
         bodies.push(&task);
-        let output = asker.ask(&bodies).await?;
-        if self.context.has_cut_off(&asker, asker.messages(&bodies), &output).await {
-            return Err(room::exceeded("The context leaves no space for a summary.".to_owned()));
+        let output = chat_client.ask(&bodies).await?;
+        if self.context.has_cut_off(&chat_client, chat_client.messages(&bodies), &output).await {
+            return Err(context_length::exceeded("The context leaves no space for a summary.".to_owned()));
         }
         let messages = output.items.iter().filter(|item| item.speaker().is_some());
         let text: String = messages.flat_map(|item| item.body.parts()).filter_map(Content::text).collect();

@@ -1,4 +1,5 @@
-//! The part of a history that the model sees: what a cut has left, with the content of the last compaction in its place.
+//! Selects the items of a history that go into the prompt. A stored history can outgrow the context, so the model sees
+//! only what truncation has left, with the last compaction item expanded to its content.
 
 use std::borrow::Cow;
 use std::collections::HashSet;

@@ -3,7 +3,7 @@
 mod connector;
 mod deletions;
 mod namespaces;
-mod pace;
+mod next_request;
 mod pins;
 mod salt;
 mod warm_up;
@@ -15,7 +15,7 @@ use serde_json::{Map, Value};
 
 use self::connector::Connector;
 pub use self::deletions::{PAUSES, erase};
-use self::pace::Pace;
+use self::next_request::GapPredictor;
 pub use self::pins::set_pin;
 use self::salt::SaltCheck;
 use crate::args::Args;
@@ -29,7 +29,7 @@ use crate::turn::{CacheSession, Ending, Turn};
 const STAYS_LOADED: Duration = Duration::from_secs(5);
 
 pub struct Cache {
-    pace: Arc<Pace>,
+    predictor: Arc<GapPredictor>,
     connector: Arc<Connector>,
     /// For llama-server, which has no connector.
     slots: Arc<Slots>,
@@ -40,7 +40,7 @@ pub struct Cache {
 /// A request that the engine is working on. Dropping it means that the request was refused or cancelled.
 pub struct RunningTurn {
     turn: Turn,
-    pace: Arc<Pace>,
+    predictor: Arc<GapPredictor>,
     connector: Option<Arc<Connector>>,
     slot: Option<SlotTurn>,
     tally: Tally,
@@ -53,7 +53,7 @@ impl Cache {
             tokio::spawn(warm_up::warm_up(engine.clone()));
         }
         Self {
-            pace: Arc::default(),
+            predictor: Arc::default(),
             connector: Connector::new(tenants.own()),
             slots,
             engine: engine.clone(),
@@ -87,7 +87,7 @@ impl Cache {
     /// Starts to load the KV cache of a stored conversation whose request has just arrived.
     pub fn preload(&self, tenant: &Arc<Tenant>, session: &CacheSession) {
         match self.slots.has_folder() {
-            _ if !session.is_stored || self.pace.has_answered(&session.id, STAYS_LOADED) => {}
+            _ if !session.is_stored || self.predictor.has_answered(&session.id, STAYS_LOADED) => {}
             true => self.slots.preload(tenant, &session.id),
             false => self.connector.preload(&session.id),
         }
@@ -99,13 +99,13 @@ impl Cache {
     }
 
     /// Prepares the engine for a request that generates nothing.
-    pub async fn make_way(&self) {
-        self.slots.make_way().await;
+    pub async fn wait_for_slot_saves(&self) {
+        self.slots.wait_for_slot_saves().await;
     }
 
     /// Prepares the engine and the body of a request to `route`, which generates.
     pub async fn begin(&self, turn: &Turn, route: &str, body: &mut Map<String, Value>) -> RunningTurn {
-        self.pace.arrived(turn);
+        self.predictor.arrived(turn);
         let needs_slot = self.slots.has_folder() || (turn.tenant.name.is_some() && self.salt.may_be_ignored().await);
         let slot = if needs_slot { self.slots.begin(turn, route, body).await } else { None };
         let connector = (!self.slots.has_folder()).then(|| Arc::clone(&self.connector));
@@ -113,7 +113,7 @@ impl Cache {
             connector.add_hints(turn, body);
         }
         let tally = Tally { counts: TokenCounts::default(), report: Arc::clone(&turn.report) };
-        RunningTurn { turn: turn.clone(), pace: Arc::clone(&self.pace), connector, slot, tally }
+        RunningTurn { turn: turn.clone(), predictor: Arc::clone(&self.predictor), connector, slot, tally }
     }
 
     /// Deletes the sessions with the KV cache of a conversation that the tenant has deleted.
@@ -146,7 +146,7 @@ impl RunningTurn {
     /// The engine has sent its last token.
     pub fn end(self, ending: Ending) {
         self.turn.report.outcome.lock().is_answered = true;
-        let due_in = self.pace.ended(&self.turn, ending);
+        let due_in = self.predictor.ended(&self.turn, ending);
         if let Some(connector) = self.connector {
             connector.ended(&self.turn, due_in);
         }

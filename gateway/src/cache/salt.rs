@@ -32,7 +32,7 @@ impl SaltCheck {
         models["data"][0]["owned_by"] == "vllm" && version.ge(SALTED_MESSAGES)
     }
 
-    /// Also true while the engine does not say what it is, since it may finish its start just before the request arrives.
+    /// Whether the engine may ignore `cache_salt`. An unidentified engine counts, since it may finish starting just before the request arrives.
     pub async fn may_be_ignored(&self) -> bool {
         if let Some(is_ignored) = self.is_ignored.get() {
             return *is_ignored;

@@ -1,4 +1,5 @@
-//! What the next turn must know of a history without reading all of it. These are stored formats: only add fields.
+//! Lets a turn continue a long history without reading all of it. A *bookmark* records which items the model still
+//! sees, and the digests by which a resent history is recognized. These are stored formats: only add fields.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -18,7 +19,7 @@ pub struct Bookmark {
     /// What the model saw, if the history was truncated.
     #[serde(skip_serializing_if = "is_default")]
     pub truncated: Option<Excerpt>,
-    /// The same for a client that resends the history: the number of items since the cut, without reasoning.
+    /// The number of items since the cut, without reasoning, which locates the cut in a history that a client resends.
     #[serde(skip_serializing_if = "is_default")]
     pub seen: Option<usize>,
     /// Reasoning before this ordinal is no part of the history, because the client has resent it without.

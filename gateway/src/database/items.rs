@@ -74,7 +74,7 @@ impl Span {
         Ok(self.read(tx, true, i64::MAX)?.into_iter().map(|row| row.item).collect())
     }
 
-    /// Also returns whether more items follow.
+    /// Returns one page of items, and whether more items follow.
     pub fn page(mut self, tx: &Tx<'_>, page: &Page) -> Result<(Vec<Item>, bool)> {
         if let Some(id) = &page.after {
             let after = self.ordinal_of(tx, id).map_err(|error| error.at("after"))?;

@@ -1,4 +1,5 @@
-//! Remembers what must happen in KVKeep. A job is written in the transaction that causes it, and stays until it has succeeded.
+//! Queues the changes that must follow in KVKeep, which cannot take part in a transaction of the database. Each is a
+//! *job*, which is written in the transaction that causes it, and stays until it has succeeded.
 
 use std::time::Duration;
 

@@ -11,16 +11,16 @@ use crate::item::Item;
 
 /// Finds the threads that have given items. It remembers them, because the references of a request usually form one history.
 #[derive(Default)]
-struct Heirs {
+struct ThreadFinder {
     /// By the thread with the rows: its items in a thread that still has them.
     known: HashMap<i64, Vec<Span>>,
 }
 
-impl Heirs {
+impl ThreadFinder {
     /// Returns a thread of the tenant that has the item, and has neither expired nor been deleted.
     fn find(&mut self, tx: &Tx<'_>, place: &Place) -> Result<Option<i64>> {
         let mut candidates = vec![place.thread];
-        while self.known_heir(place).is_none()
+        while self.known_thread(place).is_none()
             && let Some(id) = candidates.pop()
         {
             if let Some(thread) = Thread::by_id(tx, id, false)?.filter(|thread| !thread.has_expired(tx)) {
@@ -37,10 +37,10 @@ impl Heirs {
             let select = "SELECT thread FROM thread_branches WHERE parent = $1 AND start > $2 ORDER BY thread DESC";
             candidates.extend(tx.sql.column::<i64>(select, &[&id, &place.ordinal])?);
         }
-        Ok(self.known_heir(place))
+        Ok(self.known_thread(place))
     }
 
-    fn known_heir(&self, place: &Place) -> Option<i64> {
+    fn known_thread(&self, place: &Place) -> Option<i64> {
         let has_it = |span: &&Span| {
             span.ordinals.contains(&place.ordinal) && (place.ordinal >= span.reasoning_from || !place.is_reasoning)
         };
@@ -52,15 +52,15 @@ impl Heirs {
 pub fn find(tx: &Tx<'_>, ids: &[String]) -> Result<Vec<(Item, i64)>> {
     let mut oldest: HashMap<_, _> =
         items::oldest_rows(tx, ids)?.into_iter().map(|row| (row.item.id.clone(), row)).collect();
-    let mut heirs = Heirs::default();
+    let mut finder = ThreadFinder::default();
     let mut seen = HashSet::new();
     let mut found = Vec::new();
     for id in ids.iter().filter(|id| seen.insert(*id)) {
         if let Some(row) = oldest.remove(id)
-            && let Some(thread) = heirs.find(tx, &row.place())?
+            && let Some(thread) = finder.find(tx, &row.place())?
         {
             found.push((row.item, thread));
-        } else if let Some(row) = any_row(tx, id, &mut heirs)? {
+        } else if let Some(row) = any_row(tx, id, &mut finder)? {
             found.push(row);
         } else {
             break;
@@ -69,10 +69,10 @@ pub fn find(tx: &Tx<'_>, ids: &[String]) -> Result<Vec<(Item, i64)>> {
     Ok(found)
 }
 
-/// Also finds an item whose own thread has just expired, or whose oldest copy is deleted.
-fn any_row(tx: &Tx<'_>, id: &str, heirs: &mut Heirs) -> Result<Option<(Item, i64)>> {
+/// Finds an item in any thread, even if its own thread has just expired or its oldest copy is deleted.
+fn any_row(tx: &Tx<'_>, id: &str, finder: &mut ThreadFinder) -> Result<Option<(Item, i64)>> {
     for place in Place::all(tx, id)? {
-        if let Some(thread) = heirs.find(tx, &place)? {
+        if let Some(thread) = finder.find(tx, &place)? {
             return Ok(items::row_at(tx, &place)?.map(|row| (row.item, thread)));
         }
     }

@@ -125,7 +125,7 @@ impl ResponseRow {
         Ok(branch)
     }
 
-    /// Also deletes the items that no remaining response has in its history.
+    /// Deletes the response, and the items that no remaining response has in its history.
     pub fn delete(self, tx: &Tx<'_>) -> Result<()> {
         let delete = "DELETE FROM responses WHERE thread = $1 AND output_end = $2 RETURNING settings, metadata";
         delete_rows(tx, delete, &[&self.thread.id, &self.output.end])?;
@@ -135,7 +135,8 @@ impl ResponseRow {
         let Some(last) = last_of(tx, &self.thread)? else { return self.thread.delete(tx) };
         let Self { mut thread, bookmark, output, .. } = Self::find(tx, &last, false)?;
         thread.add_gap(tx, output.end..self.output.end)?;
-        (thread.state.length, thread.state.bookmark) = (output.end, bookmark);
+        thread.state.length = output.end;
+        thread.state.bookmark = bookmark;
         thread.forget_cache(tx)?;
         thread.save(tx)
     }

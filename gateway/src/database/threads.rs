@@ -32,7 +32,7 @@ pub struct Thread {
     pub name: LogId,
     pub created_at: i64,
     pub expires_at: Option<i64>,
-    /// Only a conversation has it.
+    /// Only a conversation has metadata.
     metadata: Option<i64>,
     pub state: ThreadState,
 }
@@ -189,7 +189,8 @@ impl Thread {
     pub fn leave_sessions(&mut self, tx: &Tx<'_>, generation: u64) -> Result<()> {
         while self.state.generation < generation {
             jobs::delete_session(tx, &session_of(self.name, self.state.generation))?;
-            (self.state.generation, self.state.opening) = (self.state.generation + 1, None);
+            self.state.generation += 1;
+            self.state.opening = None;
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! What the functions on the tables work with.
+//! The context of one transaction, which is passed to every function that reads or writes a table.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;

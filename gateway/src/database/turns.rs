@@ -49,7 +49,7 @@ pub struct Plan {
     members: Vec<(Key, i64)>,
     excerpt: Excerpt,
     is_truncated: bool,
-    /// Those of the history.
+    /// The ordinals of the history's items.
     ordinals: Vec<i64>,
     scope: Option<Key>,
     opening: u32,
@@ -57,7 +57,7 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Also returns the items that precede the input.
+    /// Returns the plan for a turn, and the items that precede the input.
     pub fn read(tx: &Tx<'_>, turn: &Opening, max_bytes: usize) -> Result<(Self, Vec<Item>)> {
         let scope = turn.users.names.first().map(|name| tx.user(name));
         let mut users = users::keys(tx, &turn.users);

@@ -1,4 +1,5 @@
-//! Works off the jobs, and deletes what has expired. Every gateway does so, and they share the work.
+//! Runs the changes that `jobs` has queued for KVKeep, and deletes expired data. All gateways of a database share this
+//! background work.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,7 +29,8 @@ pub async fn start(database: &Database, cluster: &str, tenants: &Arc<Tenants>, c
     let scope = database.of_tenant("");
     let tenants = Arc::clone(tenants);
     let cache = Arc::clone(cache);
-    let (cluster, expiring): (&'static str, _) = (cluster.to_owned().leak(), scope.clone());
+    let cluster: &'static str = cluster.to_owned().leak();
+    let expiring = scope.clone();
     scope.write_with_reserve(|tx| jobs::register(tx, cluster)).await?;
     let pool = Arc::clone(&database.pool);
     // The gateway also starts on a full disk, about which the task warns.
@@ -84,11 +86,13 @@ async fn run_jobs(
     for (mut job, result) in due.into_iter().zip(results) {
         let pause = match result.context("KVKeep does not answer").flatten() {
             Ok(is_done) => {
-                (job.passes, job.failures) = (job.passes + 1, 0);
+                job.passes += 1;
+                job.failures = 0;
                 cache::PAUSES.get(job.passes as usize - 1).copied().filter(|_| !is_done)
             }
             Err(error) => {
-                (outcome, job.failures) = (Err(error), job.failures + 1);
+                outcome = Err(error);
+                job.failures += 1;
                 // A pin must not arrive after its end.
                 (job.kind != jobs::PIN || job.failures < MAX_PAUSE).then(|| job.failures.min(MAX_PAUSE) as u64)
             }

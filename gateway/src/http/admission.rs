@@ -16,8 +16,8 @@ use kvkeep_core::Role;
 use parking_lot::Mutex;
 use serde_json::{Map, Value};
 
+use super::access_log::AccessLogEntry;
 use super::encoding::decode;
-use super::journal::JournalEntry;
 use crate::api::Caller;
 use crate::args::Args;
 use crate::engine::VIA_GATEWAY;
@@ -67,7 +67,7 @@ pub async fn admit(State(admission): State<Arc<Admission>>, request: Request, ne
     if route.takes_json() {
         passed.remove(CONTENT_ENCODING);
     }
-    let mut entry = JournalEntry::begin(request.method(), route.name, passed);
+    let mut entry = AccessLogEntry::begin(request.method(), route.name, passed);
     let mut response = match admission.check(request, route, &mut entry).await {
         Ok(request) => next.run(request).await,
         Err(error) => error.into_response(),
@@ -96,7 +96,7 @@ impl Admission {
         Arc::new(Self { tenants, origins: args.origins.clone(), memory, max_body_bytes, warned: Mutex::default() })
     }
 
-    async fn check(&self, request: Request, route: Route, entry: &mut JournalEntry) -> Result<Request> {
+    async fn check(&self, request: Request, route: Route, entry: &mut AccessLogEntry) -> Result<Request> {
         let (mut head, mut body) = request.into_parts();
         if head.headers.get_all(VIA).iter().any(|via| via == VIA_GATEWAY) {
             let message = "The gateway's --engine names a gateway. Point it at the engine.";

@@ -1,9 +1,9 @@
 //! The HTTP server.
 
+mod access_log;
 mod admission;
 mod connections;
 mod encoding;
-mod journal;
 mod monitor;
 mod short_reads;
 mod tls;

@@ -4,7 +4,7 @@
 
 use serde_json::Value;
 
-use super::folder::number_of;
+use super::slot_dir::number_of;
 
 /// Returns a digest of the scales with which the engine computes a request. `requested` is the request's field `lora`.
 pub fn scales_of(adapters: &[Value], requested: Option<&Value>) -> u128 {

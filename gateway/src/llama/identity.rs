@@ -1,4 +1,7 @@
-//! Finds out what one process of the engine computes: its weights, its build, the geometry of its files, and the KV cache of the probe.
+//! Identifies what one process of the engine computes.
+//!
+//! Stored KV cache is valid only for an engine that would compute the same values. Its identity therefore covers the
+//! weights, the build, the geometry of the slot files, and the *probe*, which is the KV cache of a fixed prompt.
 //!
 //! The number of slots counts only for models with a state. After each restore and save, the gateway checks that
 //! process and files are unchanged. Only the probe can notice files that were replaced between the engine's start and
@@ -12,14 +15,14 @@ use anyhow::{Context as _, Result, ensure};
 use kvkeep_client::identity::{self as sdk, Sketch, SketchEncoding};
 use tokio::task::spawn_blocking;
 
-use super::content::Content;
-use super::folder::{FileName, Folder};
+use super::behavior::Behavior;
 use super::format::spread::Caches;
 use super::format::{Geometry, SlotFile};
 use super::server::{Props, Server};
 use super::sketch::{sketch_from, sketch_of, type_of};
-use super::table::Reservation;
-use super::traits::Traits;
+use super::slot_content::Content;
+use super::slot_dir::{FileName, Folder};
+use super::slot_table::Reservation;
 use super::weights::{Weights, digest_of};
 use crate::args::LlamaArgs;
 
@@ -43,7 +46,7 @@ pub struct Identity {
     /// The digest of what else the engine reveals.
     pub configuration: String,
     pub geometry: Geometry,
-    pub traits: Arc<Traits>,
+    pub behavior: Arc<Behavior>,
     pub dtype: &'static str,
     /// Stands for the settings that the engine does not report, such as its rope scaling.
     pub probe: sdk::Probe,
@@ -181,7 +184,7 @@ impl Identity {
         props: &Props,
         files: Weights,
         probe: Probe,
-        traits: Arc<Traits>,
+        behavior: Arc<Behavior>,
     ) -> Result<Self> {
         let Probe { geometry, sketches, time, .. } = probe;
         let weights = match (&args.weights_id, files.clone()) {
@@ -198,7 +201,7 @@ impl Identity {
             dtype: type_of(geometry.planes().first().map_or(0, |plane| plane.kind))?.0,
             probe: sketches,
             geometry,
-            traits,
+            behavior,
             token_time: time / PROBE_TOKENS as u32,
         })
     }

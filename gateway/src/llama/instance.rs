@@ -1,4 +1,7 @@
-//! One process of the engine, with everything that ends when it restarts.
+//! Keeps what the gateway knows about one process of the engine.
+//!
+//! A restart empties the slots, and can change the model, the build and the flags. Everything that depends on those
+//! belongs to an [`Instance`], which is replaced as a whole.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -12,21 +15,21 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::adapters::scales_of;
-use super::content::{Crowd, Room, common_length};
-use super::folder::{Folder, number_of};
+use super::behavior::Behavior;
+use super::detection::Detector;
 use super::identity::{Identity, Probe, check_engine};
-use super::ledger::Ledger;
 use super::namespaces::Binding;
 use super::server::{Props, Server};
-use super::table::Table;
-use super::traits::Traits;
-use super::trial::Trial;
+use super::slot_content::{CheckpointLimits, OccupiedCells, common_length};
+use super::slot_dir::{Folder, number_of};
+use super::slot_history::SlotHistory;
+use super::slot_table::SlotTable;
 use super::weights::Weights;
 use super::{Shared, owner_of};
 use crate::tenants::Tenant;
 
 /// Requests wait for the identity until this long after trial and probe, since a restore usually saves more.
-const IDENTITY_PATIENCE: Duration = Duration::from_secs(5);
+const MAX_IDENTITY_WAIT: Duration = Duration::from_secs(5);
 /// Bounds of the pause after a failed attempt. It doubles, because an attempt can cost the content of a slot.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(60));
 /// Saved files that may wait for KVKeep, beyond one for each slot.
@@ -36,7 +39,7 @@ const BATCH_TOKENS: usize = 512;
 /// A reply is counted if it lacks more of the expected hits.
 const SHORTFALL_TOKENS: usize = 128;
 /// Without slot files, tenants have no cache for this long after another client has used the engine.
-const STRANGER_PAUSE: Duration = Duration::from_secs(60);
+const OTHER_CLIENT_PAUSE: Duration = Duration::from_secs(60);
 const EXAMINED: &str = "examined the engine";
 const NO_IDENTITY: &str = "the engine runs without a persistent cache";
 
@@ -45,25 +48,25 @@ type Identified = Option<Result<Arc<Identity>, Arc<anyhow::Error>>>;
 
 pub struct Instance {
     pub props: Props,
-    pub table: Arc<Table>,
+    pub table: Arc<SlotTable>,
     pub files: Arc<Semaphore>,
     pub replaced: CancellationToken,
     pub shared: Arc<Shared>,
     pub server: Server,
     pub folder: Folder,
-    pub ledger: Ledger,
+    pub history: SlotHistory,
     /// The engine's `--ubatch-size`, as far as its batches have shown it.
     pub batch_tokens: AtomicUsize,
     /// A content that the gateway does not recognize may not be the KV cache of its token ids.
     pub may_have_moved_chunks: AtomicBool,
     /// When the first attempt was done with the engine.
     tried_at: watch::Sender<Option<Instant>>,
-    traits: Mutex<Option<Arc<Traits>>>,
+    behavior: Mutex<Option<Arc<Behavior>>>,
     requested: Notify,
     /// Cancelled once the engine may be tried. One that serves embeddings can crash at any generation, so a client must ask first.
-    pub go_ahead: CancellationToken,
+    pub detection_allowed: CancellationToken,
     shortfalls: AtomicU64,
-    stranger_at: Mutex<Option<Instant>>,
+    other_client_at: Mutex<Option<Instant>>,
     identified: watch::Sender<Identified>,
     is_probing: AtomicBool,
     has_adapters: AtomicBool,
@@ -74,22 +77,22 @@ impl Instance {
     pub fn start(shared: &Arc<Shared>, server: Server, props: Props) -> Arc<Self> {
         let folder = if server.model.is_some() { shared.folder.of_model(&props.alias) } else { shared.folder.clone() };
         let instance = Arc::new(Self {
-            table: Table::new(folder.clone(), props.slots),
+            table: SlotTable::new(folder.clone(), props.slots),
             files: Arc::new(Semaphore::new(props.slots + SPARE_FILES)),
             props,
             replaced: CancellationToken::new(),
             shared: Arc::clone(shared),
             server,
             folder,
-            ledger: Ledger::default(),
+            history: SlotHistory::default(),
             batch_tokens: BATCH_TOKENS.into(),
             may_have_moved_chunks: AtomicBool::new(false),
             tried_at: watch::Sender::new(None),
-            traits: Mutex::default(),
+            behavior: Mutex::default(),
             requested: Notify::new(),
-            go_ahead: CancellationToken::new(),
+            detection_allowed: CancellationToken::new(),
             shortfalls: AtomicU64::new(0),
-            stranger_at: Mutex::default(),
+            other_client_at: Mutex::default(),
             identified: watch::Sender::new(None),
             is_probing: AtomicBool::new(false),
             has_adapters: AtomicBool::new(false),
@@ -100,20 +103,20 @@ impl Instance {
     }
 
     async fn identify(self: Arc<Self>) {
-        if !self.go_ahead.is_cancelled() && !self.server.embeds().await {
-            self.go_ahead.cancel();
+        if !self.detection_allowed.is_cancelled() && !self.server.embeds().await {
+            self.detection_allowed.cancel();
         }
-        self.go_ahead.cancelled().await;
+        self.detection_allowed.cancelled().await;
         let mut pause = PAUSES.0;
         let mut files = None;
         let identity = loop {
             let attempt = self.attempt(&mut files).await;
             self.is_probing.store(false, Ordering::Relaxed);
-            self.end_trial();
+            self.end_detection();
             match attempt {
                 Ok(identity) => break Arc::new(identity),
                 // The engine's client has already warned that nothing is stored.
-                Err(_) if !self.folder.exists() && self.traits.lock().is_some() => return,
+                Err(_) if !self.folder.exists() && self.behavior.lock().is_some() => return,
                 Err(error) => {
                     self.shared.warnings.warn(NO_IDENTITY, &error);
                     self.identified.send_replace(Some(Err(Arc::new(error))));
@@ -159,11 +162,11 @@ impl Instance {
             files.check()?;
             check_engine(props, scales?.is_some()).map(|()| files.clone())
         });
-        let admitted = |traits: &Traits| match (traits.obstacle.as_deref(), &checked) {
+        let admitted = |behavior: &Behavior| match (behavior.restore_error.as_deref(), &checked) {
             (Some(error), _) | (None, Err(error)) => Err(anyhow!("{error:#}")),
             (None, Ok(files)) => Ok(files),
         };
-        let known = self.traits.lock().clone().filter(|traits| !traits.may_improve);
+        let known = self.behavior.lock().clone().filter(|behavior| !behavior.may_improve);
         // An attempt that cannot succeed must not take slots from requests.
         known.as_deref().map(admitted).transpose()?;
         self.is_probing.store(true, Ordering::Relaxed);
@@ -175,31 +178,31 @@ impl Instance {
         let mut slot = others.remove(0);
         slot.known.used_at = Some(Instant::now().into_std());
 
-        let traits = match known {
-            Some(traits) => traits,
+        let behavior = match known {
+            Some(behavior) => behavior,
             None => {
                 slot.disown();
-                let traits = Arc::new(Trial { server, folder, props, slot: &slot, others: &others }.run().await?);
-                self.batch_tokens.store(traits.batch_tokens.unwrap_or(BATCH_TOKENS), Ordering::Relaxed);
-                let Traits { swaps, checkpoints, window, .. } = *traits;
+                let behavior = Arc::new(Detector { server, folder, props, slot: &slot, others: &others }.run().await?);
+                self.batch_tokens.store(behavior.batch_tokens.unwrap_or(BATCH_TOKENS), Ordering::Relaxed);
+                let Behavior { swaps, checkpoints, window, .. } = *behavior;
                 tracing::debug!(model = props.alias, ?swaps, ?checkpoints, ?window, "tried the engine's slots");
-                Arc::clone(self.traits.lock().insert(traits))
+                Arc::clone(self.behavior.lock().insert(behavior))
             }
         };
-        let files = admitted(&traits)?;
+        let files = admitted(&behavior)?;
         // The probe comes first, while requests still wait: in a batch with theirs, it could round differently.
         let mut probe = Probe::run(server, folder, &mut slot).await?;
         probe.add_late(server, folder, &mut slot, self.props.context).await?;
         slot.disown();
         server.erase(slot.id).await?;
         drop((slot, others, first));
-        self.end_trial();
-        let identity = Identity::new(args, props, files.clone(), probe, traits).await?;
+        self.end_detection();
+        let identity = Identity::new(args, props, files.clone(), probe, behavior).await?;
         identity.confirm(server).await?;
         Ok(identity)
     }
 
-    fn end_trial(&self) {
+    fn end_detection(&self) {
         self.tried_at.send_modify(|at| _ = at.get_or_insert_with(Instant::now));
     }
 
@@ -208,11 +211,11 @@ impl Instance {
     }
 
     /// Waits for the trial, which needs only the engine. `None`: it has failed, which is logged.
-    pub async fn traits(&self) -> Option<Arc<Traits>> {
-        self.go_ahead.cancel();
+    pub async fn behavior(&self) -> Option<Arc<Behavior>> {
+        self.detection_allowed.cancel();
         self.requested.notify_waiters();
         self.replaced.run_until_cancelled(self.tried_at()).await;
-        self.traits.lock().clone()
+        self.behavior.lock().clone()
     }
 
     /// Returns the number under which a request owns slots. Other scales of adapters count as another tenant.
@@ -242,25 +245,25 @@ impl Instance {
     }
 
     /// Whether the engine's prompt cache may have something that this prompt must not reuse unseen.
-    pub fn fears_swaps(&self, traits: &Traits, prompt: &[u32]) -> bool {
+    pub fn must_prevent_swaps(&self, behavior: &Behavior, prompt: &[u32]) -> bool {
         self.is_private()
-            || traits.spoils_recalled_windows()
-            || self.ledger.any(|it| it.spoiled_from.is_some_and(|from| from < common_length(&it.tokens, prompt)))
+            || behavior.spoils_recalled_windows()
+            || self.history.any(|it| it.spoiled_from.is_some_and(|from| from < common_length(&it.tokens, prompt)))
     }
 
-    pub fn room(&self, crowd: Crowd) -> Room {
-        Room { batch: self.batch_tokens.load(Ordering::Relaxed), crowd }
+    pub fn checkpoint_limits(&self, occupied_cells: OccupiedCells) -> CheckpointLimits {
+        CheckpointLimits { batch: self.batch_tokens.load(Ordering::Relaxed), occupied_cells }
     }
 
-    pub fn note_stranger(&self) {
-        *self.stranger_at.lock() = Some(Instant::now());
+    pub fn note_other_client(&self) {
+        *self.other_client_at.lock() = Some(Instant::now());
         let cause =
             anyhow!("another client or gateway uses the engine's slots, which the gateway cannot read: see --slot-dir");
         self.shared.warnings.warn("tenants have no cache for a minute", &cause);
     }
 
-    pub fn has_stranger(&self) -> bool {
-        self.stranger_at.lock().is_some_and(|at| at.elapsed() < STRANGER_PAUSE)
+    pub fn has_other_client(&self) -> bool {
+        self.other_client_at.lock().is_some_and(|at| at.elapsed() < OTHER_CLIENT_PAUSE)
     }
 
     pub fn check_hit(&self, expected: usize, cached: usize) {
@@ -288,7 +291,7 @@ impl Instance {
         }
         let mut identified = self.identified.subscribe();
         let tried_at = self.replaced.run_until_cancelled(self.tried_at()).await?;
-        let _ = tokio::time::timeout_at(tried_at + IDENTITY_PATIENCE, identified.wait_for(Option::is_some)).await;
+        let _ = tokio::time::timeout_at(tried_at + MAX_IDENTITY_WAIT, identified.wait_for(Option::is_some)).await;
         let identity = match identified.borrow().clone() {
             Some(Ok(identity)) => identity,
             Some(Err(error)) => {
@@ -311,7 +314,7 @@ impl Instance {
     }
 
     /// Forgets the tenants whose tokens are gone, and tries again for those whose server has failed.
-    pub fn tend_bindings(&self) {
+    pub fn refresh_bindings(&self) {
         let mut bindings = self.bindings.lock();
         bindings.retain(|binding| Arc::strong_count(&binding.tenant) > 1);
         bindings.iter().for_each(Binding::retry);

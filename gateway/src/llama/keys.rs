@@ -1,4 +1,7 @@
-//! The keys of blocks. Each is the SHA-256 of the key before it, a tag and some content, and the chain begins with the identity.
+//! Derives the keys of blocks.
+//!
+//! A block's KV cache depends on the model and on all tokens before it, so the keys form a hash chain that begins with
+//! the engine's identity. Each is the SHA-256 of the previous key, a tag and some content.
 
 use bytes::Bytes;
 use ring::digest::{Context, SHA256};
@@ -17,7 +20,7 @@ fn key_of(parent: &[u8], tag: u8, content: &[u8]) -> Bytes {
 pub struct Keys<'a> {
     root: Bytes,
     pub tokens: &'a [u32],
-    /// Those of its whole blocks.
+    /// The keys of the sequence's whole blocks.
     pub blocks: Vec<Bytes>,
 }
 

@@ -1,5 +1,15 @@
 //! A persistent cache for an unmodified llama-server, through its slot files (docs/engines/llama-cpp.md).
 //!
+//! llama-server runs each request in a *slot*, which keeps the KV cache of its last prompt until another prompt or a
+//! restart replaces it. The engine offers no interface for connectors, but it can save a slot to a file and restore it.
+//! The gateway therefore restores the longest stored prefix before a request, and stores the slot afterwards.
+//!
+//! The KV cache of full attention can be cut at any token. Sliding windows and recurrent layers instead have a *state*,
+//! which is valid at one position only. A *checkpoint* is the engine's copy of an earlier state, and is *hidden* if
+//! slot files do not show it.
+//!
+//! A request passes through `prompt`, `slot_selection`, `prepare` and `saver`:
+//!
 //! ```text
 //! begin   tokenize ──> choose a slot and see what it has ──> look up ──> restore what is better ──> stop for states
 //! end     the engine saves the slot ──> free the slot ──> put the new blocks ──> save the session
@@ -16,25 +26,25 @@
 //! | the wait for a slot that another gateway has locked | 30 s, and then the request runs without a cache |
 
 mod adapters;
-mod content;
-mod folder;
+mod behavior;
+mod detection;
 mod format;
 mod identity;
 mod instance;
 mod keys;
-mod ledger;
 mod namespaces;
+mod prepare;
 mod prompt;
-mod request;
 mod saver;
-mod seating;
 mod server;
 mod sketch;
-mod stops;
+mod slot_content;
+mod slot_dir;
+mod slot_history;
+mod slot_selection;
+mod slot_table;
+mod state_plan;
 mod store;
-mod table;
-mod traits;
-mod trial;
 mod usage;
 mod weights;
 
@@ -47,15 +57,15 @@ use kvkeep_client::Call;
 use parking_lot::Mutex;
 use serde_json::{Map, Value};
 
-use self::content::Content;
-use self::folder::{Folder, Record, number_of};
+use self::behavior::Swaps;
 use self::instance::Instance;
+use self::prepare::{ActiveRequest, Request, RequestProgress};
 use self::prompt::Tokens;
-use self::request::{Occasion, Request, Visit};
 use self::saver::Queue;
-use self::seating::Seating;
 use self::server::{Props, Server};
-use self::traits::Swaps;
+use self::slot_content::Content;
+use self::slot_dir::{Folder, Record, number_of};
+use self::slot_selection::SlotSelector;
 pub use self::usage::Usage;
 use crate::args::LlamaArgs;
 use crate::engine::Engine;
@@ -64,9 +74,9 @@ use crate::tenants::{Tenant, Tenants};
 use crate::turn::Turn;
 use crate::warnings::Warnings;
 
-/// Time between two looks at the engine and at a failed KVKeep, so that the first request after their start finds everything ready.
+/// Time between two polls of the engine and of a failed KVKeep, so that the first request after their start finds everything ready.
 const WATCH_EVERY: Duration = Duration::from_millis(250);
-const LOOKS_PER_SWEEP: usize = 120;
+const POLLS_PER_SWEEP: usize = 120;
 /// Longest wait for the saves that are running.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long and how often the gateway asks whether the engine has begun with a request.
@@ -125,9 +135,9 @@ impl Slots {
     }
 
     async fn watch(slots: Weak<Self>) {
-        for look in (0..LOOKS_PER_SWEEP).cycle() {
+        for poll in (0..POLLS_PER_SWEEP).cycle() {
             let Some(this) = slots.upgrade() else { return };
-            if look == 0 {
+            if poll == 0 {
                 let shared = Arc::clone(&this.shared);
                 let sweep = move || {
                     if let Err(error) = shared.folder.sweep() {
@@ -143,7 +153,7 @@ impl Slots {
             {
                 this.instance_of(this.shared.server.clone(), props);
             }
-            this.instances().iter().for_each(|instance| instance.tend_bindings());
+            this.instances().iter().for_each(|instance| instance.refresh_bindings());
             drop(this);
             tokio::time::sleep(WATCH_EVERY).await;
         }
@@ -161,7 +171,7 @@ impl Slots {
             return Ok(self.instance_of(server, Props::of(&about)?));
         }
         server.model = Some(body.get("model").and_then(Value::as_str).context("it names no model")?.to_owned());
-        self.make_way().await;
+        self.wait_for_slot_saves().await;
         let props = server.load().await?;
         Ok(self.instance_of(server, props))
     }
@@ -181,7 +191,7 @@ impl Slots {
     }
 
     /// Waits until no slot is about to be saved. A request without a slot could overwrite it, or make a router unload its model.
-    pub async fn make_way(&self) {
+    pub async fn wait_for_slot_saves(&self) {
         for instance in self.instances() {
             instance.table.saves_written().await;
         }
@@ -205,8 +215,8 @@ impl Slots {
     pub async fn begin(&self, turn: &Turn, route: &str, body: &mut Map<String, Value>) -> Option<SlotTurn> {
         // Chunks that the engine moves to other positions are not the KV cache of their token ids.
         let chunk_size = body.insert("n_cache_reuse".to_owned(), 0.into());
-        let wish = body.remove("id_slot").and_then(|id| id.as_u64()).map(|id| id as usize);
-        let instance = self.instance(body).await.inspect_err(|error| self.pass_blindly(body, error)).ok()?;
+        let requested_slot = body.remove("id_slot").and_then(|id| id.as_u64()).map(|id| id as usize);
+        let instance = self.instance(body).await.inspect_err(|error| self.pass_uncached(body, error)).ok()?;
         // The engine does not say how it arranges the parts of such a prompt.
         let is_infill = route.ends_with("/infill");
         let tokens = match is_infill {
@@ -214,19 +224,19 @@ impl Slots {
             false => prompt::tokens_of(&instance.server, body, route.ends_with("/chat/completions")).await,
         };
         let is_too_long = matches!(&tokens, Tokens::Whole(ids) if ids.len() >= instance.props.context);
-        if is_too_long && !instance.go_ahead.is_cancelled() {
-            self.pass_blindly(body, &anyhow::anyhow!("its prompt exceeds the context"));
+        if is_too_long && !instance.detection_allowed.is_cancelled() {
+            self.pass_uncached(body, &anyhow::anyhow!("its prompt exceeds the context"));
             return None;
         }
-        let traits = instance.traits().await.unwrap_or_default();
+        let behavior = instance.behavior().await.unwrap_or_default();
         let owner = instance.owner(&turn.tenant, body.get("lora")).await;
-        let owner = owner.inspect_err(|error| self.pass_blindly(body, error)).ok()?;
-        let (prompt, opening, guide) = match tokens {
+        let owner = owner.inspect_err(|error| self.pass_uncached(body, error)).ok()?;
+        let (prompt, opening, selection_prompt) = match tokens {
             // The engine refuses the request.
             _ if is_too_long => Default::default(),
             Tokens::Whole(ids) => (ids.clone(), Vec::new(), ids),
             // The engine could swap the slot between two prompts.
-            Tokens::Common(ids) if traits.swaps != Swaps::Never => (Vec::new(), Vec::new(), ids),
+            Tokens::Common(ids) if behavior.swaps != Swaps::Never => (Vec::new(), Vec::new(), ids),
             Tokens::Opening(ids) | Tokens::Common(ids) => (Vec::new(), ids.clone(), ids),
         };
         let mut binding = instance.binding(&turn.tenant).await.filter(|_| !prompt.is_empty());
@@ -236,30 +246,38 @@ impl Slots {
         {
             binding = None;
         }
-        let may_go_wrong = traits.cuts_blindly() || (traits.window.is_some() && !prompt.is_empty());
+        let may_go_wrong = behavior.cuts_blindly() || (behavior.window.is_some() && !prompt.is_empty());
         if binding.is_none() && !instance.is_private() && !may_go_wrong && !instance.is_probing() {
             if is_infill {
                 // Editors get most of their hits from moved chunks.
                 instance.may_have_moved_chunks.store(true, Ordering::Relaxed);
                 body.remove("n_cache_reuse");
                 body.extend(chunk_size.map(|size| ("n_cache_reuse".to_owned(), size)));
-                body.extend(wish.map(|id| ("id_slot".to_owned(), id.into())));
+                body.extend(requested_slot.map(|id| ("id_slot".to_owned(), id.into())));
             }
-            self.make_way().await;
+            self.wait_for_slot_saves().await;
             return None;
         }
         let declines_cache = body.get("cache_prompt") == Some(&false.into());
-        let (first, slot) =
-            Seating { instance: &instance, traits: &traits, owner, prompt: &guide, declines_cache, wish }.take().await;
+        let (first, slot) = SlotSelector {
+            instance: &instance,
+            behavior: &behavior,
+            owner,
+            prompt: &selection_prompt,
+            declines_cache,
+            requested_slot,
+        }
+        .take()
+        .await;
         body.insert("id_slot".to_owned(), slot.id.into());
         // In a unified KV cache, the next request would empty this slot unless the engine has begun with it.
-        let launch = (traits.unified_slots > 1).then_some((first, instance.server.clone(), slot.id));
+        let launch = (behavior.unified_slots > 1).then_some((first, instance.server.clone(), slot.id));
         let sizes_shifts = body.contains_key("n_discard");
-        let request = Request { instance, traits, binding, turn: turn.clone(), prompt, opening, sizes_shifts };
-        let mut running = SlotTurn { visit: None, launch: None };
-        let visit = running.visit.insert(Visit::new(request, slot));
-        let reuses = visit.prepare(body).await;
-        if let Some((first, server, id)) = launch.filter(|_| visit.reuse.most > 0) {
+        let request = Request { instance, behavior, binding, turn: turn.clone(), prompt, opening, sizes_shifts };
+        let mut running = SlotTurn { active: None, launch: None };
+        let active = running.active.insert(ActiveRequest::new(request, slot));
+        let reuses = active.prepare(body).await;
+        if let Some((first, server, id)) = launch.filter(|_| active.reuse.most > 0) {
             let launched = tokio::time::timeout(LAUNCH_TIMEOUT, async move {
                 let _first = first;
                 loop {
@@ -276,7 +294,7 @@ impl Slots {
     }
 
     /// Keeps the tenants apart while the engine does not say which slots it has.
-    fn pass_blindly(&self, body: &mut Map<String, Value>, cause: &anyhow::Error) {
+    fn pass_uncached(&self, body: &mut Map<String, Value>, cause: &anyhow::Error) {
         self.shared.warnings.warn("a request goes to the engine without a cache", cause);
         if self.shared.only_tenant.is_none() {
             body.extend([("id_slot".to_owned(), 0.into()), ("cache_prompt".to_owned(), false.into())]);
@@ -294,32 +312,34 @@ impl Slots {
 
 /// A request that has a slot. Dropping it saves what the engine has computed.
 pub struct SlotTurn {
-    visit: Option<Visit>,
+    active: Option<ActiveRequest>,
     /// Holds the next request back.
     launch: Option<tokio::task::AbortHandle>,
 }
 
 impl SlotTurn {
     pub fn usage(&mut self) -> Option<&mut Usage> {
-        self.visit.as_mut().map(|visit| &mut visit.usage)
+        self.active.as_mut().map(|active| &mut active.usage)
     }
 
     /// The engine has sent its last token.
     pub fn end(mut self, due_in: Option<Duration>) {
-        let Some(visit) = &mut self.visit else { return };
-        visit.occasion = Occasion::Finished(due_in);
-        if let Some(cached) = visit.usage.cached.filter(|_| visit.request.traits.files.is_some()) {
-            visit.request.instance.check_hit(visit.reuse.least, cached);
+        let Some(active) = &mut self.active else { return };
+        active.progress = RequestProgress::Finished(due_in);
+        if let Some(cached) = active.usage.cached.filter(|_| active.request.behavior.files.is_some()) {
+            active.request.instance.check_hit(active.reuse.least, cached);
         }
     }
 }
 
 impl Drop for SlotTurn {
     fn drop(&mut self) {
-        let (Some(mut visit), Ok(runtime)) = (self.visit.take(), tokio::runtime::Handle::try_current()) else { return };
-        visit.slot.set_saving(true);
+        let (Some(mut active), Ok(runtime)) = (self.active.take(), tokio::runtime::Handle::try_current()) else {
+            return;
+        };
+        active.slot.set_saving(true);
         self.launch.iter().for_each(tokio::task::AbortHandle::abort);
-        let ticket = visit.request.instance.shared.saves.enter();
-        runtime.spawn(async move { visit.save(ticket).await });
+        let ticket = active.request.instance.shared.saves.enter();
+        runtime.spawn(async move { active.save(ticket).await });
     }
 }

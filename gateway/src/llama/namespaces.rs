@@ -1,4 +1,7 @@
-//! Chooses a tenant's namespace for an identity (docs/concepts/identity.md), and keeps it.
+//! Chooses the namespace in which a tenant stores an engine's KV cache (docs/concepts/identity.md).
+//!
+//! Engines may share blocks only if their identities match. Finding the matching namespace takes calls to KVKeep, so a
+//! [`Binding`] keeps the result until a failure invalidates it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,7 +26,7 @@ const MAX_VARIANTS: u8 = 8;
 /// Limit for all calls of one choice.
 const CHOICE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A request waits as long for a choice as for so many lookups. The choice then continues in the background.
-const PATIENCE_LOOKUPS: u32 = 2;
+const MAX_WAIT_LOOKUPS: u32 = 2;
 pub const NO_STORE: &str = "prompts are computed without KVKeep";
 
 /// The namespace of one tenant for one identity.
@@ -41,16 +44,15 @@ pub struct Binding {
 
 impl Binding {
     pub fn new(tenant: Arc<Tenant>, identity: Arc<Identity>, args: &LlamaArgs, warnings: Arc<Warnings>) -> Self {
-        let (store, choosing, has_failed) = Default::default();
         Self {
             tenant,
             identity,
             tolerance: args.probe_tolerance,
             lookup_timeout: args.lookup_timeout,
             warnings,
-            store,
-            choosing,
-            has_failed,
+            store: Mutex::default(),
+            choosing: Arc::default(),
+            has_failed: AtomicBool::default(),
         }
     }
 
@@ -62,9 +64,9 @@ impl Binding {
     pub async fn store(self: &Arc<Self>, server_answers: bool) -> Option<Arc<Store>> {
         if self.current().is_none() && (server_answers || !self.has_failed.load(Ordering::Relaxed)) {
             self.start_choice();
-            let patience = PATIENCE_LOOKUPS * self.lookup_timeout;
-            if tokio::time::timeout(patience, self.choosing.lock()).await.is_err() {
-                self.fail(&anyhow::anyhow!("KVKeep has not answered within {patience:?}"));
+            let max_wait = MAX_WAIT_LOOKUPS * self.lookup_timeout;
+            if tokio::time::timeout(max_wait, self.choosing.lock()).await.is_err() {
+                self.fail(&anyhow::anyhow!("KVKeep has not answered within {max_wait:?}"));
             }
         }
         self.current()
@@ -77,12 +79,12 @@ impl Binding {
     }
 
     /// Makes the next request choose again, since the namespace may have been removed or retired.
-    pub fn doubt(&self) {
+    pub fn invalidate(&self) {
         self.store.lock().take();
     }
 
     pub fn fail(&self, cause: &anyhow::Error) {
-        self.doubt();
+        self.invalidate();
         self.has_failed.store(true, Ordering::Relaxed);
         self.warnings.warn(NO_STORE, cause);
     }
@@ -91,7 +93,7 @@ impl Binding {
         let Ok(choosing) = Arc::clone(&self.choosing).try_lock_owned() else { return };
         let this = Arc::clone(self);
         tokio::spawn(async move {
-            let limit = CHOICE_TIMEOUT.max(PATIENCE_LOOKUPS * this.lookup_timeout);
+            let limit = CHOICE_TIMEOUT.max(MAX_WAIT_LOOKUPS * this.lookup_timeout);
             let choice = tokio::time::timeout(limit, this.choose()).await;
             match choice.with_context(|| format!("KVKeep has not answered within {limit:?}")).flatten() {
                 Ok(store) => {

@@ -1,9 +1,10 @@
-//! Finds the token ids of a request.
+//! Finds the token ids of a request. Clients send text or messages, whereas KV cache is looked up by token ids, so the
+//! gateway asks the engine to apply its chat template and tokenizer.
 
 use serde_json::{Map, Value};
 
-use super::content::common_length;
 use super::server::Server;
+use super::slot_content::common_length;
 
 /// The prompts of a longer list are not tokenized.
 const MAX_PROMPTS: usize = 16;
@@ -12,9 +13,9 @@ const MAX_PROMPTS: usize = 16;
 /// the client then learns from the engine.
 pub enum Tokens {
     Whole(Vec<u32>),
-    /// Those before the first image or sound.
+    /// The token ids before the first image or sound.
     Opening(Vec<u32>),
-    /// Those with which each of several prompts begins.
+    /// The token ids with which each of several prompts begins.
     Common(Vec<u32>),
 }
 

@@ -1,4 +1,5 @@
-//! Saves slots in the background. A slot is free again as soon as the engine has written its file.
+//! Stores a slot's KV cache in KVKeep. The next request should not wait for that transfer, so the slot is released as
+//! soon as the engine has written its file, and the file is stored in the background.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,12 +15,12 @@ use kvkeep_core::types::Hint;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio_util::sync::DropGuard;
 
-use super::content::{Content, OPENING_TOKENS, common_length};
-use super::format::state::Dissection;
+use super::format::state::ParsedSlot;
 use super::keys::BLOCK_TOKENS;
 use super::namespaces::Binding;
-use super::request::{Occasion, Request, Visit};
-use super::seating::read_slot;
+use super::prepare::{ActiveRequest, Request, RequestProgress};
+use super::slot_content::{Content, OPENING_TOKENS, common_length};
+use super::slot_selection::read_slot;
 use super::store::{SavedKeys, Source, Store};
 use crate::turn::CacheSession;
 
@@ -67,20 +68,20 @@ impl Drop for Ticket {
 
 /// A file that the engine has written, and the lengths at which it is stored.
 struct Snapshot {
-    saved: Arc<Dissection>,
+    saved: Arc<ParsedSlot>,
     sources: Vec<Source>,
     _place: OwnedSemaphorePermit,
     _storing: DropGuard,
 }
 
-impl Visit {
+impl ActiveRequest {
     /// Returns when the engine has written the slot's file. Storing it continues in the background.
     pub async fn save(&mut self, ticket: Ticket) {
         let request = Arc::clone(&self.request);
-        let occasion = self.occasion;
+        let progress = self.progress;
         match self.snapshot().await {
             Ok(Some((binding, store, snapshot))) => drop(tokio::spawn(async move {
-                if let Err(error) = request.store(&binding, store, snapshot, occasion, ticket).await {
+                if let Err(error) = request.store(&binding, store, snapshot, progress, ticket).await {
                     request.warn(NOT_SAVED, &error);
                 }
             })),
@@ -91,18 +92,18 @@ impl Visit {
 
     async fn snapshot(&mut self) -> Result<Option<(Arc<Binding>, Arc<Store>, Snapshot)>> {
         let request = Arc::clone(&self.request);
-        let Request { instance, traits, binding, .. } = &*request;
+        let Request { instance, behavior, binding, .. } = &*request;
         let Some(saved) = self.look().await? else { return Ok(None) };
-        let storing = instance.ledger.add(self.slot.owner, self.slot.known.content.clone());
+        let storing = instance.history.add(self.slot.owner, self.slot.known.content.clone());
         let Some((binding, identity)) = binding.clone().zip(instance.identity()) else { return Ok(None) };
         identity.confirm(&instance.server).await?;
 
         let length = match self.slot.known.content.spoiled_from {
-            Some(spoiled) if spoiled == 0 || traits.has_state() => return Ok(None),
+            Some(spoiled) if spoiled == 0 || behavior.has_state() => return Ok(None),
             spoiled => spoiled.unwrap_or(saved.last.tokens),
         };
         let marks = self.marks.extract_if(.., |mark| *mark <= length);
-        let mut sources: Vec<_> = marks.filter_map(|mark| Source::near(mark, &saved, traits)).collect();
+        let mut sources: Vec<_> = marks.filter_map(|mark| Source::near(mark, &saved, behavior)).collect();
         sources.retain(|source| source.tokens > self.stored);
         sources.push(Source { tokens: length, checkpoint: None });
         sources.sort_by_key(|source| source.tokens);
@@ -117,9 +118,9 @@ impl Visit {
     }
 
     /// Learns what the request has left in the slot. Returns the file, if that is the request's work.
-    async fn look(&mut self) -> Result<Option<Dissection>> {
-        let Request { instance, traits, prompt, .. } = &*self.request;
-        let is_finished = matches!(self.occasion, Occasion::Finished(_));
+    async fn look(&mut self) -> Result<Option<ParsedSlot>> {
+        let Request { instance, behavior, prompt, .. } = &*self.request;
+        let is_finished = matches!(self.progress, RequestProgress::Finished(_));
         self.slot.known.is_confirmed = false;
         // A refused request leaves the slot as it was.
         if !is_finished && !self.slot.is_own() {
@@ -130,7 +131,7 @@ impl Visit {
         // The engine may still be generating for a client that has left.
         let before = &self.slot.known.content;
         let generated = self.usage.generated.or(generated).filter(|_| is_finished);
-        let (content, saved) = if let Some(files) = &traits.files {
+        let (content, saved) = if let Some(files) = &behavior.files {
             let Some(saved) = read_slot(instance, files, &self.slot).await? else {
                 ensure!(!is_finished, "the engine has emptied the slot first: start it with --parallel N");
                 return Ok(None);
@@ -138,7 +139,7 @@ impl Visit {
             let tokens = &saved.file.tokens[..];
             let common = common_length(&saved.file.tokens, prompt);
             if !is_finished && *before.tokens == *tokens {
-                (before.clone().showing(&saved, traits), (common == tokens.len()).then_some(saved))
+                (before.clone().showing(&saved, behavior), (common == tokens.len()).then_some(saved))
             } else if !is_finished && prompt.is_empty() {
                 // The engine may have swapped the slot before it refused the request.
                 self.slot.disown();
@@ -151,16 +152,21 @@ impl Visit {
                 let mut content = before.continued(tokens, most);
                 content.add_places([least..=end.max(least)].into_iter());
                 if self.usage.cached.is_some() || self.reuse.least == most {
-                    content.infer_request(most, end + OPENING_TOKENS, instance.room(self.slot.crowd), traits);
+                    content.infer_request(
+                        most,
+                        end + OPENING_TOKENS,
+                        instance.checkpoint_limits(self.slot.occupied_cells),
+                        behavior,
+                    );
                 } else {
-                    content.obscure_below = end;
+                    content.unobserved_below = end;
                 }
                 content.spoiled_from = match common < tokens.len().min(prompt.len()) {
                     // The context was shifted, or a client of the engine has used the slot.
                     true => Some(0),
                     false => self.request.may_be_shifted(tokens.len(), generated).then_some(common),
                 };
-                (content.showing(&saved, traits), Some(saved))
+                (content.showing(&saved, behavior), Some(saved))
             }
         } else {
             let seen = if is_finished { prompt.len() } else { common_length(&before.tokens, prompt) };
@@ -174,7 +180,8 @@ impl Visit {
             self.slot.known.used_at = Some(Instant::now());
         }
         self.slot.claim(content);
-        (self.slot.known.task, self.slot.known.is_confirmed) = (task, true);
+        self.slot.known.task = task;
+        self.slot.known.is_confirmed = true;
         Ok(saved)
     }
 }
@@ -196,19 +203,19 @@ impl Request {
         binding: &Arc<Binding>,
         mut store: Arc<Store>,
         snapshot: Snapshot,
-        occasion: Occasion,
+        progress: RequestProgress,
         ticket: Ticket,
     ) -> Result<()> {
         let mut call = self.call().within(CALL_TIMEOUT);
         let length = snapshot.sources.last().map_or(0, |source| source.tokens);
         call.info.output_tokens = length.saturating_sub(self.prompt.len()) as u32;
-        let due_in = if let Occasion::Finished(due_in) = occasion { due_in } else { None };
+        let due_in = if let RequestProgress::Finished(due_in) = progress { due_in } else { None };
         call.info.hint = due_in.map(|time| Hint::DueIn(u32::try_from(time.as_millis()).unwrap_or(u32::MAX)));
 
         let putting = self.instance.shared.saves.putting.lock().await;
         let mut saved = store.save(&snapshot.saved, &snapshot.sources, &call).await;
         if saved.is_err() {
-            binding.doubt();
+            binding.invalidate();
             if let Some(chosen) = binding.store(false).await {
                 store = chosen;
                 saved = store.save(&snapshot.saved, &snapshot.sources, &call).await;
@@ -221,7 +228,7 @@ impl Request {
         let keys = saved?;
 
         if let Some(session) = self.turn.session.as_ref().filter(|session| session.is_stored)
-            && matches!(occasion, Occasion::Finished(_))
+            && matches!(progress, RequestProgress::Finished(_))
         {
             ensure!(
                 ticket.open.borrow().len() <= MAX_OPEN_SAVES,

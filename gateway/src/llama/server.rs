@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use axum::http::HeaderMap;
 use serde_json::{Map, Value, json};
 
-use super::folder::Folder;
+use super::slot_dir::Folder;
 use crate::engine::{Engine, next_chunk};
 
 /// Limit for a call, which can wait for the engine's current batch, and read or write one slot file.

@@ -1,4 +1,7 @@
-//! Decodes the values of a slot file for the sketches of the probe.
+//! Summarizes the values in a slot file, so that two engines can be compared.
+//!
+//! Engines with the same model can round differently, which rules out comparing hashes of their KV cache. This module
+//! decodes ggml's types into numbers for a [`Sketch`], a short summary that is compared with a tolerance.
 
 use anyhow::Result;
 use half::{bf16, f16};

@@ -1,4 +1,5 @@
-//! Stores slot files as blocks of a namespace, and builds them again.
+//! Stores slot files in KVKeep, and rebuilds them for a restore. Whole files would repeat every prefix that prompts
+//! share, so each file is split:
 //!
 //! ```text
 //! block 0 | block 1 | ... | end | piece 0 | piece 1 | ...
@@ -41,12 +42,12 @@ use tokio::task::spawn_blocking;
 pub use self::ends::Source;
 use self::ends::{Ends, Header};
 use self::parts::{Parts, QUERIES_PER_LOOKUP, aside};
-use super::content::common_length;
 use super::format::Geometry;
-use super::format::state::Dissection;
+use super::format::state::ParsedSlot;
 use super::format::values::ValueCheck;
 use super::identity::Identity;
 use super::keys::{BLOCK_TOKENS, Keys};
+use super::slot_content::common_length;
 
 /// The least size of a piece, and the least limit of any part, which leaves room for the header of an end.
 const PIECE_BYTES: usize = 1 << 20;
@@ -79,7 +80,7 @@ pub struct Found {
     /// Why something longer is not used.
     pub refusal: Option<anyhow::Error>,
     tail: Option<Tail>,
-    is_doubtful: bool,
+    is_legacy: bool,
     prefix: Option<CachedPrefix>,
 }
 
@@ -102,7 +103,7 @@ pub struct Store {
     /// What the keys begin with.
     root: String,
     /// The root of KVKeep 0.3, if it let this build compute from cut windows. Nothing is added there.
-    doubtful_root: Option<String>,
+    legacy_root: Option<String>,
     server_epoch: u64,
     lookup_timeout: Duration,
 }
@@ -111,11 +112,11 @@ impl Store {
     pub fn new(namespace: Namespace, identity: Arc<Identity>, owner: &str, lookup_timeout: Duration) -> Self {
         let server_epoch = namespace.client().server_epoch();
         let max_bytes = part_bytes(&identity.geometry);
-        let (root, doubtful_root) = match identity.traits.window.is_some_and(|window| window.is_trimmed) {
+        let (root, legacy_root) = match identity.behavior.window.is_some_and(|window| window.is_trimmed) {
             true => (format!("{owner}/2"), Some(owner.to_owned())),
             false => (owner.to_owned(), None),
         };
-        Self { identity, parts: Parts { namespace, max_bytes }, root, doubtful_root, server_epoch, lookup_timeout }
+        Self { identity, parts: Parts { namespace, max_bytes }, root, legacy_root, server_epoch, lookup_timeout }
     }
 
     /// The call's own deadline would look like a miss.
@@ -139,20 +140,20 @@ impl Store {
     }
 
     fn ends<'a>(&'a self, keys: &'a Keys<'a>, call: &'a Call) -> Result<Ends<'a>> {
-        let traits = &self.identity.traits;
-        let files = traits.files.as_ref().context("the engine has no slot files")?;
-        Ok(Ends { parts: &self.parts, traits, files, keys, call })
+        let behavior = &self.identity.behavior;
+        let files = behavior.files.as_ref().context("the engine has no slot files")?;
+        Ok(Ends { parts: &self.parts, behavior, files, keys, call })
     }
 
     /// `neighbour` is a sequence that was saved, and may leave the prompt within a block.
     pub async fn find(&self, tokens: &[u32], neighbour: &[u32], call: &Call) -> Result<Found> {
         let mut found = self.find_under(&self.root, tokens, 0, call).await?;
-        if let Some(root) = &self.doubtful_root {
+        if let Some(root) = &self.legacy_root {
             let former = self.find_under(root, tokens, found.tokens, &aside(call)).await?;
-            if former.tokens > found.tokens && self.identity.traits.spoils_recalled_windows() {
+            if former.tokens > found.tokens && self.identity.behavior.spoils_recalled_windows() {
                 found.refusal = Some(anyhow!(MAY_BE_SPOILED));
             } else if former.tokens > found.tokens {
-                found = Found { is_doubtful: true, ..former };
+                found = Found { is_legacy: true, ..former };
             }
         }
         let shared = common_length(neighbour, tokens);
@@ -164,7 +165,8 @@ impl Store {
             if self.in_time(self.parts.count_stored(std::slice::from_ref(key), &self.for_lookup(&aside(call)))).await?
                 > 0
             {
-                (found.tokens, found.tail) = (shared, Some(tail));
+                found.tokens = shared;
+                found.tail = Some(tail);
             }
         }
         Ok(found)
@@ -212,7 +214,7 @@ impl Store {
 
     /// Writes the slot file for the tokens that [`Self::find`] has found.
     pub async fn load(&self, tokens: &[u32], found: &Found, target: File, call: &Call) -> Result<()> {
-        let keys = Keys::new(self.doubtful_root.as_ref().filter(|_| found.is_doubtful).unwrap_or(&self.root), tokens);
+        let keys = Keys::new(self.legacy_root.as_ref().filter(|_| found.is_legacy).unwrap_or(&self.root), tokens);
         let (mut header, mut rest) = Default::default();
         if let Some(tail @ (Tail::End(key) | Tail::Block(key))) = &found.tail {
             let part = self.parts.get(std::slice::from_ref(key), &aside(call)).await?.swap_remove(0);
@@ -221,7 +223,7 @@ impl Store {
         let ends = self.ends(&keys, call)?;
         let file = ends.load(header, target.try_clone()?).await?;
         // An engine with --swa-full makes no checkpoints.
-        if found.is_doubtful && ends.files.open(target)?.checkpoints.is_empty() {
+        if found.is_legacy && ends.files.open(target)?.checkpoints.is_empty() {
             self.namespace().remove(&[keys.end(tokens.len())], call).await?;
             bail!(MAY_BE_SPOILED);
         }
@@ -241,7 +243,7 @@ impl Store {
     }
 
     /// Stores the ends of `sources`, which are in ascending order, and the blocks before them.
-    pub async fn save(&self, saved: &Arc<Dissection>, sources: &[Source], call: &Call) -> Result<SavedKeys> {
+    pub async fn save(&self, saved: &Arc<ParsedSlot>, sources: &[Source], call: &Call) -> Result<SavedKeys> {
         let keys = Keys::new(&self.root, &saved.file.tokens[..sources.last().map_or(0, |source| source.tokens)]);
         let stored = self.parts.count_stored(&keys.blocks, &aside(call)).await?;
         ensure!(self.is_current(), "KVKeep has restarted");

@@ -1,4 +1,5 @@
-//! Reads and corrects the counts in a reply. The engine takes the tokens that the gateway had it compute ahead for hits.
+//! Corrects the token counts in a reply. When the gateway prefills part of a prompt in advance, the engine reports
+//! those tokens as cache hits, although they were computed for this request.
 
 use std::time::Duration;
 
@@ -6,7 +7,7 @@ use serde_json::Value;
 
 #[derive(Default)]
 pub struct Usage {
-    /// As the engine has reported them.
+    /// The number of cached tokens that the engine has reported.
     pub cached: Option<usize>,
     pub generated: Option<usize>,
     tokens_ahead: u64,
@@ -26,7 +27,8 @@ impl Usage {
     /// Takes a reply or one of its chunks.
     pub fn observe(&mut self, reply: &mut Value) {
         let count = |name: &str| reply["timings"][name].as_u64().map(|count| count as usize);
-        (self.cached, self.generated) = (self.cached.max(count("cache_n")), self.generated.max(count("predicted_n")));
+        self.cached = self.cached.max(count("cache_n"));
+        self.generated = self.generated.max(count("predicted_n"));
         if !self.needs_correction() {
             return;
         }

@@ -1,4 +1,5 @@
-//! Identifies the GGUF files of a model.
+//! Identifies the GGUF files of a model. A file's name does not prove which weights it contains, and KV cache from
+//! other weights would produce wrong answers.
 
 use std::path::PathBuf;
 

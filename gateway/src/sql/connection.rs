@@ -1,4 +1,4 @@
-//! What both drivers offer. All calls block.
+//! The interface that hides whether a connection leads to SQLite or to PostgreSQL. All calls block.
 
 use std::fmt::Display;
 
@@ -15,9 +15,9 @@ pub enum Mode {
     Read,
     /// Must lock the rows on which it decides, because PostgreSQL runs several at once.
     Write,
-    /// As `Write`, but may use up the reserve of a full disk.
+    /// A write that may use up the reserve of a full disk.
     WriteWithReserve,
-    /// As `Write`, while no other gateway changes the schema.
+    /// A write during which no other gateway changes the schema.
     Schema,
 }
 
@@ -28,9 +28,9 @@ pub enum Intent {
     Read,
     /// Upgrades the tables, which must exist.
     Change,
-    /// Also sets up an empty database, and applies the master key.
+    /// Upgrades the tables or sets up an empty database, and applies the master key.
     Import,
-    /// Also creates the tables beside those of other programs.
+    /// Upgrades or creates the tables, even beside those of other programs, and applies the master key.
     Serve,
 }
 

@@ -1,4 +1,5 @@
-//! The records of a log, and the state that they add up to.
+//! Rebuilds a conversation from its log. Without a database, each change is appended to a session as a record, so the
+//! current state results from replaying them.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
@@ -56,7 +57,7 @@ pub enum Settings {
 
 pub struct StoredResponse {
     pub head: ResponseHead,
-    /// Its inherited items, input and output, among the items of the log.
+    /// The response's inherited items, input and output, among the items of the log.
     items: Range<usize>,
     first_output: usize,
     is_deleted: bool,

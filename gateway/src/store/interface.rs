@@ -1,4 +1,5 @@
-//! The interface of both stores. Every change is durable when its call returns, and a deletion includes the KV cache.
+//! The interface that hides whether conversations are stored in a database or in KVKeep's sessions. Every change is
+//! durable when its call returns, and a deletion includes the KV cache.
 
 use std::sync::Arc;
 
@@ -64,7 +65,7 @@ pub struct Access {
 #[derive(Clone, Default)]
 pub struct EndUsers {
     pub names: Vec<String>,
-    /// Those whose items it refers to, or whose thread it continues.
+    /// The users whose items the request refers to, or whose thread it continues.
     pub quoted: Vec<Key>,
 }
 
@@ -133,7 +134,7 @@ pub struct Finished {
     pub id: String,
     pub fields: Map<String, Value>,
     pub settings: Map<String, Value>,
-    /// Those of the [`Lineage`].
+    /// The items of the turn's [`Lineage`].
     pub items: Vec<Item>,
     pub first_input: usize,
     /// The index of the first item that the model saw, or 0.

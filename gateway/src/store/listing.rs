@@ -34,7 +34,8 @@ impl LogListing {
             self.in_cluster = Some(page.next_page_token).filter(|token| !token.is_empty());
             return Ok(Some(page.sessions.iter().filter_map(|session| LogId::of_conversation(&session.id)).collect()));
         }
-        let (Some(token), client) = (self.in_archive.take(), sessions.namespace().client()) else { return Ok(None) };
+        let Some(token) = self.in_archive.take() else { return Ok(None) };
+        let client = sessions.namespace().client();
         let page = match client.admin().archive_page(None, &token, &call).await {
             // The server has no archive.
             Err(error) if error.kind() == Refused(ErrorKind::Config) => return Ok(None),

@@ -78,7 +78,7 @@ impl Logs {
         Ok(records.map(|records| (records, session.expires_in)))
     }
 
-    /// Also returns the number of their words.
+    /// Returns the records of a log, and the number of words that they occupy.
     async fn records(&self, id: LogId, memory: &Reservation) -> Result<Option<(Vec<Record>, u64)>> {
         let name = id.to_string();
         let call = Call::default().within(MAX_WAIT).uncounted();

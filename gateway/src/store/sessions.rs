@@ -1,4 +1,5 @@
-//! The store of conversations, in logs.
+//! Stores conversations for a gateway without a database. Each is a *log*: a list of changes that is appended to a
+//! session of KVKeep.
 //!
 //! | the request continues | the response is stored in |
 //! |---|---|

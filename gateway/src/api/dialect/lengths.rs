@@ -25,7 +25,7 @@ impl Lengths<'_> {
             let model = form_urlencoded::byte_serialize(model.as_bytes()).collect::<String>().replace('+', "%20");
             let mut props = self.get(&format!("/props?model={model}&autoload=false")).await;
             if props.is_none() {
-                cache.make_way().await;
+                cache.wait_for_slot_saves().await;
                 props = self.get(&format!("/props?model={model}")).await;
             }
             return props?["default_generation_settings"]["n_ctx"].as_u64();
@@ -45,7 +45,7 @@ impl Lengths<'_> {
         entry["max_model_len"].as_u64().or_else(|| find(entry["parent"].as_str()?)?["max_model_len"].as_u64())
     }
 
-    /// For a chat completion without images.
+    /// Counts the prompt tokens of a chat completion without images.
     pub async fn prompt(&self, body: &Map<String, Value>) -> Option<u64> {
         let chat = || TEMPLATE_FIELDS.iter().filter_map(|name| Some((*name, body.get(*name)?.clone()))).collect();
         match self.kind? {

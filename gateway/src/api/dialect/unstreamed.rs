@@ -1,4 +1,5 @@
-//! llama-server reports log probabilities beside tools only in a plain reply.
+//! Converts a plain reply into a chunk of a stream. For a request with tools, llama-server reports log probabilities
+//! only if it does not stream.
 
 use serde_json::{Map, Value};
 

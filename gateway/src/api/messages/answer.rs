@@ -50,8 +50,15 @@ pub fn event(data: &Value) -> String {
 
 impl Answer {
     pub fn new(is_streamed: bool, memory: Arc<Reservation>) -> Self {
-        let (message, blocks, counts, finish_reason, stop_sequence) = Default::default();
-        Self { events: is_streamed.then(String::new), message, blocks, counts, finish_reason, stop_sequence, memory }
+        Self {
+            events: is_streamed.then(String::new),
+            message: Value::default(),
+            blocks: Vec::new(),
+            counts: TokenCounts::default(),
+            finish_reason: None,
+            stop_sequence: None,
+            memory,
+        }
     }
 
     pub fn add(&mut self, chunk: &Value) -> Result<()> {

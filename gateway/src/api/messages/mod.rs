@@ -16,7 +16,7 @@ use serde_json::{Map, Value, json};
 use self::answer::Answer;
 use self::chat::{list, text_of};
 use super::dialect::{CHAT_ROUTE, Chunks};
-use super::kv_sessions::CacheWish;
+use super::kv_sessions::CacheOptions;
 use super::relay::{accepted, relay_turn};
 use super::streams::{self, BodyWriter};
 use super::{Caller, Gateway};
@@ -26,8 +26,8 @@ use crate::error::{Result, json_response};
 pub async fn create(gateway: &Gateway, mut caller: Caller) -> Result<Response> {
     let mut body = std::mem::take(&mut caller.body);
     caller.isolate(&mut body);
-    let wish = CacheWish::of_message(&body, &cache_controls(&body));
-    let turn = wish.turn(gateway, &caller, kind_of(&body), || beginning_of(&body)).await;
+    let options = CacheOptions::of_message(&body, &cache_controls(&body));
+    let turn = options.turn(gateway, &caller, kind_of(&body), || beginning_of(&body)).await;
     if gateway.cache.passes_messages(&turn.tenant).await {
         return relay_turn(gateway, &caller, &turn, body, false).await;
     }

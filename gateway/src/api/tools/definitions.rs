@@ -62,7 +62,7 @@ pub struct Tool {
     pub name: String,
     pub namespace: Option<String>,
     pub is_deferred: bool,
-    /// As in a chat completion.
+    /// The function's definition, in the format of a chat completion.
     pub function: Value,
 }
 
@@ -87,7 +87,7 @@ pub fn qualified(namespace: Option<&str>, name: &str) -> String {
     namespace.map_or_else(|| name.to_owned(), |namespace| format!("{namespace}__{name}"))
 }
 
-/// Also returns the list as a reply shows it, which is without the hosted tools.
+/// Returns the parsed tools, and the list for the reply, which omits the hosted tools.
 pub fn read(param: &str, list: Vec<Value>) -> Result<(Vec<Tool>, Vec<Value>)> {
     let mut tools = Vec::new();
     let mut shown = Vec::new();

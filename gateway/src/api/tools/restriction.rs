@@ -39,7 +39,8 @@ impl Restriction {
         if self.json.replace(String::new()).is_some() {
             return Err(ignored());
         }
-        (self.held, self.held_bytes) = (Vec::new(), 0);
+        self.held = Vec::new();
+        self.held_bytes = 0;
         let mut definitions = Map::new();
         let mut embedded = |mut schema: Value| {
             let name = format!("schema{}", definitions.len());

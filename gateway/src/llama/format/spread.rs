@@ -20,7 +20,7 @@ pub struct Caches {
     file: File,
     pub geometry: Geometry,
     pub tokens: Vec<u32>,
-    /// Each with the position of each cell.
+    /// The attention caches, with the position of each of their cells.
     attention: Vec<(Attention, Vec<u32>, Vec<Strip>)>,
     /// What follows the position of a recurrent state.
     recurrent: Option<Range<u64>>,

@@ -1,4 +1,5 @@
-//! Takes apart what follows the attention layers of a slot file.
+//! Parses the *state* in a slot file: the sliding windows, recurrent layers and checkpoints that follow the attention
+//! layers. Unlike those layers, a state cannot be cut at an arbitrary token, so it is stored separately.
 //!
 //! ```text
 //! state       = (window | opaque bytes) | checkpoints?
@@ -60,7 +61,7 @@ impl Checkpoint {
 }
 
 /// A slot file with its states.
-pub struct Dissection {
+pub struct ParsedSlot {
     pub file: SlotFile,
     pub last: State,
     pub checkpoints: Vec<(Checkpoint, State)>,
@@ -91,7 +92,7 @@ impl StateLayout {
         self.version >= 4
     }
 
-    pub fn dissect(&self, file: SlotFile) -> Result<Dissection> {
+    pub fn parse(&self, file: SlotFile) -> Result<ParsedSlot> {
         let end = match self.window {
             Some(_) => file.state.end,
             None => file.reader_at(file.state.start)?.find_checkpoints(self.usual_bytes)?,
@@ -104,7 +105,7 @@ impl StateLayout {
                 state.first > 0 && state.first == checkpoint.oldest && state.cells.len() < last.cells.len();
             checkpoints.push((checkpoint, state));
         }
-        Ok(Dissection { file, last, checkpoints })
+        Ok(ParsedSlot { file, last, checkpoints })
     }
 
     fn state(&self, file: &SlotFile, tokens: usize, bytes: Range<u64>) -> Result<State> {
@@ -135,7 +136,7 @@ impl StateLayout {
         &self,
         file: &File,
         geometry: &Geometry,
-        sample: &Dissection,
+        sample: &ParsedSlot,
         length: usize,
         variant: usize,
     ) -> Result<()> {

@@ -236,7 +236,7 @@ fn use_file(bytes: &[u8]) -> Result<()> {
     let copy = SlotFile::create(file_of(&[]), &geometry, file.tokens.clone(), file.cells.clone(), 0)?;
     copy.write_blocks(0, &blocks).and(file.shorten(&blocks[0], 1))?;
     let layout = state::StateLayout::of(&file, &geometry)?;
-    let parts = layout.dissect(file)?;
+    let parts = layout.parse(file)?;
     drop((layout.read_sparse(&source, &geometry), layout.write_sparse(&file_of(&[]), &geometry, &parts, 64, 1)));
     for state in parts.checkpoints.iter().map(|(_, state)| state).chain([&parts.last]) {
         state.read_bytes(&parts.file, 0, usize::MAX)?;

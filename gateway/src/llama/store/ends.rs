@@ -1,4 +1,8 @@
-//! Stores and loads what follows the whole blocks of a sequence: its end, and its state.
+//! Stores and loads what follows the last whole block of a sequence.
+//!
+//! A conversation rarely stops at a block boundary, so its remaining tokens are stored as a shorter block, the *end*.
+//! The end also leads to the state of any sliding windows or recurrent layers, without which such a model cannot
+//! resume.
 
 use std::fs::File;
 use std::ops::Range;
@@ -9,11 +13,11 @@ use bytes::Bytes;
 use kvkeep_client::Call;
 use tokio::task::spawn_blocking;
 
-use super::super::format::state::{Dissection, State};
+use super::super::behavior::{Behavior, Checkpoints, Files};
+use super::super::format::state::{ParsedSlot, State};
 use super::super::format::values::ValueCheck;
 use super::super::format::{SlotFile, to_bytes, to_numbers};
 use super::super::keys::{BLOCK_TOKENS, Keys, piece_keys};
-use super::super::traits::{Checkpoints, Files, Traits};
 use super::parts::{Parts, aside};
 
 const MAX_STATE_BYTES: u64 = 16 << 30;
@@ -77,24 +81,25 @@ pub struct Source {
     pub checkpoint: Option<usize>,
 }
 
-/// Such a window has all cells to which the next token attends, but the engine must not resume it one token early.
-fn lacks_one_cell(traits: &Traits, cells: usize) -> bool {
-    traits.window.is_some_and(|window| window.is_trimmed && window.size == Some(cells + 1))
+/// A window that is one cell short has all cells to which the next token attends, but the engine must not resume it one token early.
+fn lacks_one_cell(behavior: &Behavior, cells: usize) -> bool {
+    behavior.window.is_some_and(|window| window.is_trimmed && window.size == Some(cells + 1))
 }
 
 impl Source {
     /// Returns the last state that a file has at or before `mark`.
-    pub fn near(mark: usize, saved: &Dissection, traits: &Traits) -> Option<Self> {
+    pub fn near(mark: usize, saved: &ParsedSlot, behavior: &Behavior) -> Option<Self> {
         // The first cell of a window can be padding.
         let first = saved.last.first;
-        let is_covered = traits.window.is_some_and(|it| first == 0 || it.size.is_some_and(|size| mark > first + size));
+        let is_covered =
+            behavior.window.is_some_and(|it| first == 0 || it.size.is_some_and(|size| mark > first + size));
         if mark == saved.last.tokens || is_covered {
             return Some(Self { tokens: mark, checkpoint: None });
         }
-        let checkpoints = if traits.checkpoints == Checkpoints::Visible { &saved.checkpoints[..] } else { &[] };
-        let has_all_cells = |state: &State| traits.window.is_some() && state.first == 0 && state.tokens >= mark;
+        let checkpoints = if behavior.checkpoints == Checkpoints::Visible { &saved.checkpoints[..] } else { &[] };
+        let has_all_cells = |state: &State| behavior.window.is_some() && state.first == 0 && state.tokens >= mark;
         let index = checkpoints.iter().position(|(_, state)| has_all_cells(state));
-        let has_window = |state: &State| lacks_one_cell(traits, state.tokens - state.first);
+        let has_window = |state: &State| lacks_one_cell(behavior, state.tokens - state.first);
         let earlier = checkpoints
             .iter()
             .enumerate()
@@ -103,7 +108,7 @@ impl Source {
         Some(Self { tokens: mark.min(checkpoints[index].0.tokens), checkpoint: Some(index) })
     }
 
-    fn state(self, saved: &Dissection) -> &State {
+    fn state(self, saved: &ParsedSlot) -> &State {
         self.checkpoint.map_or(&saved.last, |index| &saved.checkpoints[index].1)
     }
 }
@@ -111,7 +116,7 @@ impl Source {
 /// The ends of one sequence of tokens.
 pub struct Ends<'a> {
     pub parts: &'a Parts,
-    pub traits: &'a Traits,
+    pub behavior: &'a Behavior,
     pub files: &'a Files,
     pub keys: &'a Keys<'a>,
     pub call: &'a Call,
@@ -187,8 +192,8 @@ impl Ends<'_> {
         let tail = head.split_off((start - first) * width);
         // The engine continues a window only if it has one more cell, although no token attends to that.
         let is_padded = first > 1
-            && !lacks_one_cell(self.traits, length - first)
-            && self.traits.window.is_some_and(|it| it.is_trimmed || it.size.is_some());
+            && !lacks_one_cell(self.behavior, length - first)
+            && self.behavior.window.is_some_and(|it| it.is_trimmed || it.size.is_some());
         let window = Arc::new(self.files.states.add_window(&file, first - usize::from(is_padded))?);
         let target = Arc::clone(&file);
         let state = Arc::clone(&window);
@@ -198,8 +203,8 @@ impl Ends<'_> {
         };
         self.parts.get_each(&members.slices, &call, write).await?;
         // One that is not full, it continues only from a checkpoint.
-        let is_full = is_padded && self.traits.window.and_then(|it| it.size) == Some(length - first);
-        let needs_checkpoint = self.traits.checkpoints == Checkpoints::Visible && !is_full;
+        let is_full = is_padded && self.behavior.window.and_then(|it| it.size) == Some(length - first);
+        let needs_checkpoint = self.behavior.checkpoints == Checkpoints::Visible && !is_full;
         spawn_blocking(move || {
             window.write(&file, first, &[head])?;
             window.write(&file, end, &[tail])?;
@@ -209,7 +214,7 @@ impl Ends<'_> {
     }
 
     /// Returns the keys of the end and of its state.
-    pub async fn save(&self, saved: &Arc<Dissection>, source: Source) -> Result<Vec<Bytes>> {
+    pub async fn save(&self, saved: &Arc<ParsedSlot>, source: Source) -> Result<Vec<Bytes>> {
         let length = source.tokens;
         let part_bytes = self.parts.max_bytes;
         let state = source.state(saved);
@@ -218,9 +223,9 @@ impl Ends<'_> {
         {
             return Ok(members.all());
         }
-        let is_whole = self.traits.checkpoints == Checkpoints::Essential;
+        let is_whole = self.behavior.checkpoints == Checkpoints::Essential;
         let window_first =
-            self.traits.window.map(|it| state.first.max(length.saturating_sub(it.size.unwrap_or(length))));
+            self.behavior.window.map(|it| state.first.max(length.saturating_sub(it.size.unwrap_or(length))));
         let edges = match window_first {
             Some(first) => Some(self.save_window(saved, source, first).await?),
             None => None,
@@ -229,7 +234,7 @@ impl Ends<'_> {
         let state_bytes = edges.as_ref().map_or(state_bytes, |edges| edges.len() as u64);
         ensure!(state_bytes <= MAX_STATE_BYTES, "the state of the slot exceeds {MAX_STATE_BYTES} bytes");
         // Only an opaque state that grows with the tokens can depend on the order of their cells.
-        let ignores_order = edges.is_some() || self.traits.checkpoints == Checkpoints::Visible;
+        let ignores_order = edges.is_some() || self.behavior.checkpoints == Checkpoints::Visible;
         let is_sorted = state_bytes > 0 && (ignores_order || saved.file.cells.is_sorted());
         let header = Header { nonce: rand::random(), state_bytes, is_sorted, window_first };
         let members = self.members(header, length);
@@ -258,7 +263,7 @@ impl Ends<'_> {
     }
 
     /// Puts the slices that no other state has stored, and returns the cells before and after the slices.
-    async fn save_window(&self, saved: &Arc<Dissection>, source: Source, first: usize) -> Result<Bytes> {
+    async fn save_window(&self, saved: &Arc<ParsedSlot>, source: Source, first: usize) -> Result<Bytes> {
         let length = source.tokens;
         let step = self.slice_tokens();
         let saved = Arc::clone(saved);

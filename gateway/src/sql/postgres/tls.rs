@@ -69,7 +69,7 @@ fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>> {
 #[derive(Debug)]
 struct ServerVerifier {
     roots: RootCertStore,
-    /// Those of the roots that come from the user's file.
+    /// The root certificates that come from the user's file.
     own_roots: Vec<CertificateDer<'static>>,
     checks_name: bool,
     algorithms: WebPkiSupportedAlgorithms,

@@ -1,4 +1,8 @@
-//! Hands out the slots of the engine, each to one request at a time, with what was last seen in them.
+//! Reserves each of the engine's slots for one request at a time.
+//!
+//! Restoring, generating and saving are separate calls to the engine, between which no other request may change the
+//! slot. The table excludes the requests of this gateway, and lock files exclude other gateways. It also keeps what was
+//! last seen in each slot.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,8 +12,8 @@ use anyhow::{Context as _, Result, ensure};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedMutexGuard};
 
-use super::content::{Content, Crowd};
-use super::folder::{Folder, LockFile, Record};
+use super::slot_content::{Content, OccupiedCells};
+use super::slot_dir::{Folder, LockFile, Record};
 
 /// Time between two attempts to lock a slot that another gateway uses.
 const POLL_EVERY: Duration = Duration::from_millis(10);
@@ -23,13 +27,13 @@ enum Phase {
     #[default]
     Idle,
     Running,
-    /// It is idle as soon as the engine has written its file, for which requests wait until this time.
+    /// The slot is idle as soon as the engine has written its file, for which requests wait until this time.
     Saving(Instant),
 }
 
 /// What the gateway knows of a slot.
 #[derive(Clone, Default)]
-pub struct Knowledge {
+pub struct SlotInfo {
     pub record: Option<Record>,
     pub content: Content,
     /// The engine has shown the content, and no gateway has changed it since.
@@ -40,20 +44,25 @@ pub struct Knowledge {
 }
 
 /// The slots of one process of the engine.
-pub struct Table {
+pub struct SlotTable {
     folder: Folder,
-    slots: Mutex<Vec<(Phase, Knowledge)>>,
+    slots: Mutex<Vec<(Phase, SlotInfo)>>,
     /// Requests choose their slots in the order of their arrival.
     line: Arc<tokio::sync::Mutex<()>>,
     released: Notify,
     has_several_owners: AtomicBool,
 }
 
-impl Table {
+impl SlotTable {
     pub fn new(folder: Folder, slots: usize) -> Arc<Self> {
-        let (line, released, has_several_owners) = Default::default();
         let slots = Mutex::new(vec![Default::default(); slots]);
-        Arc::new(Self { folder, slots, line, released, has_several_owners })
+        Arc::new(Self {
+            folder,
+            slots,
+            line: Arc::default(),
+            released: Notify::default(),
+            has_several_owners: AtomicBool::default(),
+        })
     }
 
     /// Waits for a slot, as the request would otherwise do in the engine, and returns all idle ones. The next request waits for the guard.
@@ -97,19 +106,19 @@ impl Table {
         }
         idle.extend(taken.filter(|_| is_overdue && idle.is_empty()));
         let hand_out = |(id, access): (usize, Access)| {
-            let (_, mut known) = std::mem::replace(&mut slots[id], (Phase::Running, Knowledge::default()));
+            let (_, mut known) = std::mem::replace(&mut slots[id], (Phase::Running, SlotInfo::default()));
             let record = match &access {
                 Access::Locked(file) => file.read(),
                 Access::Overdue(_) => Some(Record::new(None, &Content::default())),
                 Access::Unusable(_) => known.record,
             };
             if record != known.record {
-                known = Knowledge { record, ..Knowledge::default() };
+                known = SlotInfo { record, ..SlotInfo::default() };
             }
             if record.and_then(|record| record.owner).is_some_and(|other| other != owner) {
                 self.note_several_owners();
             }
-            Reservation { table: Arc::clone(self), id, owner, access, known, crowd: Crowd::default() }
+            Reservation { table: Arc::clone(self), id, owner, access, known, occupied_cells: OccupiedCells::default() }
         };
         idle.into_iter().map(hand_out).collect()
     }
@@ -132,12 +141,12 @@ enum Access {
 
 /// The use of a slot by one request.
 pub struct Reservation {
-    table: Arc<Table>,
+    table: Arc<SlotTable>,
     pub id: usize,
     pub owner: u128,
     access: Access,
-    pub known: Knowledge,
-    pub crowd: Crowd,
+    pub known: SlotInfo,
+    pub occupied_cells: OccupiedCells,
 }
 
 impl Reservation {
@@ -176,7 +185,9 @@ impl Reservation {
             // `check_exclusive` reports a failure.
             let _ = file.write(record);
         }
-        (self.known.record, self.known.content, self.known.is_confirmed) = (Some(record), content, false);
+        self.known.record = Some(record);
+        self.known.content = content;
+        self.known.is_confirmed = false;
     }
 
     /// Tells the next request whether the slot is worth waiting for.
@@ -202,11 +213,11 @@ mod tests {
 
     use super::*;
 
-    fn table(root: &tempfile::TempDir, slots: usize) -> Arc<Table> {
-        Table::new(Folder::new(Some(root.path().to_owned())), slots)
+    fn table(root: &tempfile::TempDir, slots: usize) -> Arc<SlotTable> {
+        SlotTable::new(Folder::new(Some(root.path().to_owned())), slots)
     }
 
-    fn fill(table: &Arc<Table>, owner: u128, prompt: &[u32]) -> Reservation {
+    fn fill(table: &Arc<SlotTable>, owner: u128, prompt: &[u32]) -> Reservation {
         let mut slot = table.try_reserve(owner, false).remove(0);
         slot.claim(Content { tokens: prompt.into(), ..Content::default() });
         slot

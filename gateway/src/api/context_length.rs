@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use serde_json::{Map, Value};
 
-use super::generation::{Asker, Generation};
+use super::generation::{ChatClient, Generation};
 use super::output::Output;
 use super::prompt;
 use crate::error::{ApiError, CONTEXT_EXCEEDED, Result};
@@ -34,20 +34,20 @@ const MAX_FILLER_TOKENS: u64 = 1 << 20;
 pub struct ObservedContexts(Mutex<HashMap<String, (u64, Instant)>>);
 
 impl ObservedContexts {
-    fn key(asker: &Asker) -> String {
-        ids::of_tenant(asker.access.tenant.name.as_deref().unwrap_or_default(), asker.model())
+    fn key(chat_client: &ChatClient) -> String {
+        ids::of_tenant(chat_client.access.tenant.name.as_deref().unwrap_or_default(), chat_client.model())
     }
 
-    fn get(&self, asker: &Asker) -> Option<u64> {
-        let (tokens, since) = *self.0.lock().get(&Self::key(asker))?;
+    fn get(&self, chat_client: &ChatClient) -> Option<u64> {
+        let (tokens, since) = *self.0.lock().get(&Self::key(chat_client))?;
         (since.elapsed() < OBSERVED_FOR).then_some(tokens)
     }
 
-    fn set(&self, asker: &Asker, tokens: u64) {
+    fn set(&self, chat_client: &ChatClient, tokens: u64) {
         let mut all = self.0.lock();
         all.retain(|_, (_, since)| since.elapsed() < OBSERVED_FOR);
         if all.len() < MAX_OBSERVED {
-            all.insert(Self::key(asker), (tokens, Instant::now()));
+            all.insert(Self::key(chat_client), (tokens, Instant::now()));
         }
     }
 }
@@ -57,21 +57,27 @@ impl ObservedContexts {
 pub struct Context(pub Option<u64>);
 
 impl Context {
-    pub async fn of(asker: &Asker) -> Self {
-        let gateway = &asker.gateway;
-        let named = gateway.dialect.lengths(&asker.turn.report).context(asker.model(), &gateway.cache).await;
-        Self(named.into_iter().chain(gateway.contexts.get(asker)).filter(|tokens| *tokens > 0).min())
+    pub async fn of(chat_client: &ChatClient) -> Self {
+        let gateway = &chat_client.gateway;
+        let named =
+            gateway.dialect.lengths(&chat_client.turn.report).context(chat_client.model(), &gateway.cache).await;
+        Self(named.into_iter().chain(gateway.contexts.get(chat_client)).filter(|tokens| *tokens > 0).min())
     }
 
     /// Fails if the prompt leaves too little room, and otherwise returns that room, if it is known.
-    pub async fn check(self, asker: &Asker, bodies: &[&ItemBody], leading_bytes: usize) -> Result<Option<u64>> {
+    pub async fn check(
+        self,
+        chat_client: &ChatClient,
+        bodies: &[&ItemBody],
+        leading_bytes: usize,
+    ) -> Result<Option<u64>> {
         let Some(context) = self.0 else { return Ok(None) };
-        let body = asker.body(asker.messages(bodies));
+        let body = chat_client.body(chat_client.messages(bodies));
         let json_bytes = |name: &str| body.get(name).map_or(0, |value| value.to_string().len() as u64);
         let tool_bytes = json_bytes("tools");
         let bytes = json_bytes("messages") + tool_bytes;
         let has_images = body["messages"].as_array().is_some_and(|all| all.iter().any(|it| it["content"].is_array()));
-        let most = room(asker, context);
+        let most = room(chat_client, context);
         let mut tokens = None;
         if !has_images {
             // No token is shorter than a byte.
@@ -79,15 +85,16 @@ impl Context {
                 return Ok(Some(most));
             }
             if bytes / MAX_TOKEN_BYTES < context {
-                tokens = asker.gateway.dialect.lengths(&asker.turn.report).prompt(&body).await;
+                tokens = chat_client.gateway.dialect.lengths(&chat_client.turn.report).prompt(&body).await;
             }
         }
         if tokens.is_none() {
-            tokens = count_by_request(asker, body).await?;
+            tokens = count_by_request(chat_client, body).await?;
         }
         let Some(tokens) = tokens else { return Ok(None) };
-        let fixed_bytes = tool_bytes + (leading_bytes + asker.instructions.as_ref().map_or(0, String::len)) as u64;
-        let room = room(asker, context.saturating_sub(tokens.saturating_mul(fixed_bytes) / bytes));
+        let fixed_bytes =
+            tool_bytes + (leading_bytes + chat_client.instructions.as_ref().map_or(0, String::len)) as u64;
+        let room = room(chat_client, context.saturating_sub(tokens.saturating_mul(fixed_bytes) / bytes));
         if tokens.saturating_add(room + UNUSED_TOKENS) > context {
             return Err(exceeded(format!(
                 "A prompt of {tokens} tokens leaves no room for {room} in a context of {context}."
@@ -97,9 +104,10 @@ impl Context {
     }
 
     /// Whether the end of the context has cut off this answer to `messages`. If so, its length is known from then on.
-    pub async fn has_cut_off(&mut self, asker: &Asker, mut messages: Vec<Value>, output: &Output) -> bool {
+    pub async fn has_cut_off(&mut self, chat_client: &ChatClient, mut messages: Vec<Value>, output: &Output) -> bool {
         let Some(written) = output.usage["output_tokens"].as_u64() else { return false };
-        if !output.has_reached_limit() || written >= asker.max_tokens().unwrap_or(u64::MAX).min(MAX_FILLER_TOKENS) {
+        if !output.has_reached_limit() || written >= chat_client.max_tokens().unwrap_or(u64::MAX).min(MAX_FILLER_TOKENS)
+        {
             return false;
         }
         let total = output.total_tokens();
@@ -109,12 +117,12 @@ impl Context {
         // An engine can also have its own limit for answers, in which case it accepts a prompt of this length.
         // Filler stands for the answer, of which the engine may have withheld a part, such as an unfinished call.
         prompt::add_note(&mut messages, &" and".repeat((written + 4 * UNUSED_TOKENS) as usize));
-        let mut asker = asker.clone();
-        asker.leave_history();
-        let is_full = count_by_request(&asker, asker.body(messages)).await.is_err();
+        let mut chat_client = chat_client.clone();
+        chat_client.leave_history();
+        let is_full = count_by_request(&chat_client, chat_client.body(messages)).await.is_err();
         if is_full && total > 0 {
             tracing::info!("an answer was cut off at {total} tokens, which is taken as the length of the context");
-            asker.gateway.contexts.set(&asker, total);
+            chat_client.gateway.contexts.set(&chat_client, total);
             self.0 = Some(total);
         }
         is_full
@@ -122,9 +130,9 @@ impl Context {
 }
 
 /// Returns the tokens to reserve for an answer, out of those that the leading instructions leave `free`.
-pub fn room(asker: &Asker, free: u64) -> u64 {
+pub fn room(chat_client: &ChatClient, free: u64) -> u64 {
     // Many clients always send the same high limit, which must not displace the whole history.
-    match asker.max_tokens() {
+    match chat_client.max_tokens() {
         Some(limit) if limit < free => limit.min(free / 4 * 3),
         _ => MAX_DEFAULT_ROOM.min(free / 4),
     }
@@ -139,10 +147,10 @@ pub fn exceeded(message: String) -> ApiError {
 }
 
 /// Asks for one token, after which the engine has the prompt in its cache. Fails only if the prompt is too long.
-async fn count_by_request(asker: &Asker, mut body: Map<String, Value>) -> Result<Option<u64>> {
+async fn count_by_request(chat_client: &ChatClient, mut body: Map<String, Value>) -> Result<Option<u64>> {
     body.insert("max_tokens".to_owned(), 1.into());
     body.shift_remove("min_tokens");
-    match async { Generation::start(asker, body, None).await?.prompt_tokens().await }.await {
+    match async { Generation::start(chat_client, body, None).await?.prompt_tokens().await }.await {
         Err(error) if error.code != CONTEXT_EXCEEDED => Ok(None),
         counted => counted,
     }

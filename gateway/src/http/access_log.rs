@@ -1,4 +1,5 @@
-//! Follows a request to the last byte of its reply, and then logs and counts it.
+//! Logs and counts each request. A streamed reply can still fail after its status was sent, so the entry is written
+//! only after the last byte.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -23,7 +24,7 @@ const MAX_ID_BYTES: usize = 200;
 /// A piece of a reply from this size on keeps its memory reserved until a slow client has taken it.
 const LARGE_PIECE_BYTES: usize = 64 << 10;
 
-pub struct JournalEntry {
+pub struct AccessLogEntry {
     pub id: HeaderValue,
     pub report: Arc<Report>,
     pub memory: Option<Arc<Reservation>>,
@@ -34,7 +35,7 @@ pub struct JournalEntry {
     status: Option<StatusCode>,
 }
 
-impl JournalEntry {
+impl AccessLogEntry {
     /// `headers` are those for the engine. They get an id, unless the client has sent a usable one.
     pub fn begin(method: &Method, route: &'static str, mut headers: HeaderMap) -> Self {
         let is_usable = |id: &HeaderValue| (1..=MAX_ID_BYTES).contains(&id.len()) && id.to_str().is_ok();
@@ -60,7 +61,7 @@ impl JournalEntry {
     }
 }
 
-impl Drop for JournalEntry {
+impl Drop for AccessLogEntry {
     fn drop(&mut self) {
         let outcome = *self.report.outcome.lock();
         let route = self.route;
@@ -98,7 +99,7 @@ impl Drop for JournalEntry {
 struct FollowedBody {
     /// Dropped first, which reports its tokens.
     body: Body,
-    entry: JournalEntry,
+    entry: AccessLogEntry,
 }
 
 impl HttpBody for FollowedBody {

@@ -1,10 +1,14 @@
-//! What a slot contains, and how much of a prompt the engine would take from it.
+//! Predicts how many tokens of a prompt the engine would reuse from a slot.
+//!
+//! A restore replaces the slot, so it pays only if it beats the engine's own hit. With full attention, that hit is the
+//! common prefix. With a sliding window or recurrent layers, it depends on the checkpoints to which the engine can roll
+//! back. Some builds do not reveal those, which is why the prediction has a lower and an upper bound.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use super::format::state::{Checkpoint, Dissection};
-use super::traits::{Checkpoints, Swaps, Traits};
+use super::behavior::{Behavior, Checkpoints, Swaps};
+use super::format::state::{Checkpoint, ParsedSlot};
 
 /// The engine makes a checkpoint this many tokens before the end of a prompt, which many templates write differently in the next turn.
 pub const OPENING_TOKENS: usize = 4;
@@ -33,10 +37,10 @@ pub struct Content {
     pub places: Vec<RangeInclusive<usize>>,
     /// The first position of the window in the slot's file.
     pub window_first: usize,
-    /// Those in the file, or else those that the engine has probably made.
+    /// The checkpoints in the slot's file, or else those that the engine has probably made.
     pub checkpoints: Vec<Checkpoint>,
     /// The gateway has not watched the engine compute these tokens, so any of them can have a hidden checkpoint.
-    pub obscure_below: usize,
+    pub unobserved_below: usize,
 }
 
 /// Bounds of the number of tokens that the engine does not compute.
@@ -54,34 +58,34 @@ impl Reuse {
 
 /// The cells that the windows of other slots occupy during a request.
 #[derive(Clone, Copy, Default)]
-pub struct Crowd {
+pub struct OccupiedCells {
     pub least: usize,
     pub most: usize,
 }
 
 /// What decides where the engine makes hidden checkpoints, and how large they are.
 #[derive(Clone, Copy, Default)]
-pub struct Room {
+pub struct CheckpointLimits {
     /// The engine's `--ubatch-size`.
     pub batch: usize,
-    pub crowd: Crowd,
+    pub occupied_cells: OccupiedCells,
 }
 
-impl Room {
-    fn window_cells(self, size: usize, traits: &Traits) -> usize {
-        (size * traits.unified_slots + self.batch).next_multiple_of(MIN_WINDOW_CELLS)
+impl CheckpointLimits {
+    fn window_cells(self, size: usize, behavior: &Behavior) -> usize {
+        (size * behavior.unified_slots + self.batch).next_multiple_of(MIN_WINDOW_CELLS)
     }
 }
 
 impl Content {
     /// Takes over what a file shows, and keeps what is known of its past.
-    pub fn showing(self, saved: &Dissection, traits: &Traits) -> Self {
+    pub fn showing(self, saved: &ParsedSlot, behavior: &Behavior) -> Self {
         let shown: Vec<_> = saved.checkpoints.iter().map(|(checkpoint, _)| *checkpoint).collect();
         Self {
             tokens: saved.file.tokens.as_slice().into(),
             unseen: 0,
             window_first: saved.last.first,
-            checkpoints: if shown.is_empty() && traits.hides_checkpoints() { self.checkpoints } else { shown },
+            checkpoints: if shown.is_empty() && behavior.hides_checkpoints() { self.checkpoints } else { shown },
             ..self
         }
     }
@@ -95,35 +99,41 @@ impl Content {
             floor: if cached == 0 { 0 } else { self.floor.min(cached + 1) },
             places: places.map(|place| *place.start()..=(cached + 1).min(*place.end())).collect(),
             checkpoints: self.checkpoints.iter().filter(|each| each.newest <= cached).copied().collect(),
-            obscure_below: self.obscure_below.min(cached),
+            unobserved_below: self.unobserved_below.min(cached),
             ..Self::default()
         }
     }
 
     /// Adds the hidden checkpoints of a prompt of `length` tokens, whose batches began at `starts`. A wrong guess costs only hits.
-    pub fn infer_checkpoints(&mut self, starts: &[usize], length: usize, room: Room, traits: &Traits) {
+    pub fn infer_checkpoints(
+        &mut self,
+        starts: &[usize],
+        length: usize,
+        limits: CheckpointLimits,
+        behavior: &Behavior,
+    ) {
         let ends = starts.iter().copied().skip(1).chain([length]);
-        for (start, end) in starts.iter().copied().zip(ends).filter(|_| traits.hides_checkpoints()) {
+        for (start, end) in starts.iter().copied().zip(ends).filter(|_| behavior.hides_checkpoints()) {
             let last = self.checkpoints.last().map(|last| last.tokens);
-            let is_due = length < end + room.batch || start >= last.unwrap_or(0) + CHECKPOINT_EVERY;
+            let is_due = length < end + limits.batch || start >= last.unwrap_or(0) + CHECKPOINT_EVERY;
             if is_due && end >= CHECKPOINT_SPACING && start > last.map_or(0, |last| last + CHECKPOINT_SPACING) {
-                let oldest = traits.window.map_or(start - 1, |window| {
+                let oldest = behavior.window.map_or(start - 1, |window| {
                     let size = window.size.unwrap_or(start);
-                    let cells = room.window_cells(size, traits).saturating_sub(room.crowd.least);
+                    let cells = limits.window_cells(size, behavior).saturating_sub(limits.occupied_cells.least);
                     start.saturating_sub(cells).max(self.floor.saturating_sub(size + 1))
                 });
                 self.checkpoints.push(Checkpoint { tokens: start, oldest, newest: start - 1, is_incomplete: false });
             }
         }
-        let limit = if traits.keeps_one_checkpoint { 1 } else { MAX_CHECKPOINTS };
+        let limit = if behavior.keeps_one_checkpoint { 1 } else { MAX_CHECKPOINTS };
         self.checkpoints.drain(..self.checkpoints.len().saturating_sub(limit));
     }
 
-    /// The same for a request that has not reported its batches.
-    pub fn infer_request(&mut self, cached: usize, length: usize, room: Room, traits: &Traits) {
+    /// Adds the hidden checkpoints of a request that has not reported its batches.
+    pub fn infer_request(&mut self, cached: usize, length: usize, limits: CheckpointLimits, behavior: &Behavior) {
         let starts =
-            [length, OPENING_TOKENS + room.batch, OPENING_TOKENS].map(|rest| length.saturating_sub(rest).max(cached));
-        self.infer_checkpoints(&starts, length, room, traits);
+            [length, OPENING_TOKENS + limits.batch, OPENING_TOKENS].map(|rest| length.saturating_sub(rest).max(cached));
+        self.infer_checkpoints(&starts, length, limits, behavior);
     }
 
     pub fn may_have_checkpoint(&self, tokens: usize) -> bool {
@@ -156,29 +166,29 @@ impl Content {
     }
 
     /// Whether the engine may reuse this content for a request of which the gateway knows only that its prompts have this `opening`.
-    pub fn suits_unknown_prompt(&self, opening: &[u32], traits: &Traits) -> bool {
+    pub fn suits_unknown_prompt(&self, opening: &[u32], behavior: &Behavior) -> bool {
         let is_continued = self.unseen == 0 && !self.tokens.is_empty() && opening.starts_with(&self.tokens);
-        let has_gap = traits.cuts_blindly()
+        let has_gap = behavior.cuts_blindly()
             && self.window_first > 0
-            && self.reuse(opening, traits).is_none_or(|reuse| reuse.most == 0);
-        self.spoiled_from.is_none() && (is_continued || (traits.swaps == Swaps::Never && !has_gap))
+            && self.reuse(opening, behavior).is_none_or(|reuse| reuse.most == 0);
+        self.spoiled_from.is_none() && (is_continued || (behavior.swaps == Swaps::Never && !has_gap))
     }
 
     /// Whether the engine may return to a checkpoint for which the other slots leave too few cells. It would abort.
-    pub fn may_overflow(&self, prompt: &[u32], room: Room, traits: &Traits) -> bool {
-        let size = traits.window.and_then(|window| window.size).filter(|_| traits.hides_checkpoints());
+    pub fn may_overflow(&self, prompt: &[u32], limits: CheckpointLimits, behavior: &Behavior) -> bool {
+        let size = behavior.window.and_then(|window| window.size).filter(|_| behavior.hides_checkpoints());
         let Some(size) = size else { return false };
         let common = common_length(&self.tokens, prompt);
-        let cells = room.window_cells(size, traits);
+        let cells = limits.window_cells(size, behavior);
         let checkpoint = self.checkpoints.iter().rfind(|each| each.reaches_back(common, size));
-        let needed = checkpoint.map_or(self.obscure_below, |each| each.tokens - each.oldest).min(cells);
+        let needed = checkpoint.map_or(self.unobserved_below, |each| each.tokens - each.oldest).min(cells);
         (1..self.tokens.len()).contains(&common)
             && common <= self.window_first + size
-            && needed + room.crowd.most > cells
+            && needed + limits.occupied_cells.most > cells
     }
 
     /// `None`: the engine could compute wrong tokens from this content, or abort.
-    pub fn reuse(&self, prompt: &[u32], traits: &Traits) -> Option<Reuse> {
+    pub fn reuse(&self, prompt: &[u32], behavior: &Behavior) -> Option<Reuse> {
         let matching = common_length(&self.tokens, prompt);
         let length = self.tokens.len();
         // The engine must compute the last token, to get its logits.
@@ -186,25 +196,25 @@ impl Content {
         if self.spoiled_from.is_some_and(|spoiled| spoiled < common) {
             return None;
         }
-        if !traits.has_state() || common == 0 {
+        if !behavior.has_state() || common == 0 {
             return Some(Reuse::exactly(common));
         }
         // Of hidden checkpoints, only the newest one is sure to be kept.
         let from_checkpoint = |index: Option<usize>, resumed: fn(&Checkpoint) -> usize| {
             let hit = index.map_or(0, |index| resumed(&self.checkpoints[index]).min(common));
             let least = if index == self.checkpoints.len().checked_sub(1) { hit } else { 0 };
-            match traits.hides_checkpoints() {
-                true => Reuse { least, most: hit.max(self.obscure_below.min(common)) },
+            match behavior.hides_checkpoints() {
+                true => Reuse { least, most: hit.max(self.unobserved_below.min(common)) },
                 false => Reuse::exactly(hit),
             }
         };
-        let Some(window) = traits.window else {
+        let Some(window) = behavior.window else {
             if common == length {
                 return Some(Reuse::exactly(common));
             }
             // Older builds abort if a prompt ends exactly at a recurrent state.
             let is_at_a_state = matching == length || self.may_have_checkpoint(matching);
-            let may_abort = matching > common && is_at_a_state && traits.checkpoints != Checkpoints::Visible;
+            let may_abort = matching > common && is_at_a_state && behavior.checkpoints != Checkpoints::Visible;
             let index = self.checkpoints.iter().rposition(|checkpoint| checkpoint.tokens <= common);
             return (!may_abort).then(|| from_checkpoint(index, |checkpoint| checkpoint.tokens));
         };
@@ -221,7 +231,7 @@ impl Content {
             let is_kept = is_in_file || matching > self.window_first + size;
             let reuse = if is_kept { Reuse::exactly(common) } else { from_checkpoint(index, |each| each.newest) };
             // Only restores reveal the size of a window.
-            return Some(if traits.obstacle.is_some() { Reuse { most: common, ..reuse } } else { reuse });
+            return Some(if behavior.restore_error.is_some() { Reuse { most: common, ..reuse } } else { reuse });
         }
         // The file shows less than the slot has, but each checkpoint tells how far back the cells went at its time.
         let oldest = self.checkpoints.last().map_or(0, |checkpoint| checkpoint.oldest);

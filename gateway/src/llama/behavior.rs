@@ -1,15 +1,18 @@
-//! How one process of the engine treats its slots. Flags and builds both change it, and the engine reports neither, so `trial` finds out.
+//! Describes how one process of the engine treats its slots.
+//!
+//! Whether a slot can be reused or restored safely depends on the engine's build and flags. The engine does not report
+//! these rules, so `detection` determines them by experiment.
 
 use std::fs::File;
 use std::sync::Arc;
 
 use anyhow::Result;
 
-use super::format::state::{Dissection, StateLayout};
+use super::format::state::{ParsedSlot, StateLayout};
 use super::format::{Geometry, SlotFile};
 
 #[derive(Clone, Default)]
-pub struct Traits {
+pub struct Behavior {
     pub swaps: Swaps,
     pub checkpoints: Checkpoints,
     /// `None`: the gateway cannot read the engine's slots.
@@ -29,8 +32,8 @@ pub struct Traits {
     /// `Some`: the state is a sliding window and nothing else.
     pub window: Option<Window>,
     /// Why nothing may be restored.
-    pub obstacle: Option<Arc<anyhow::Error>>,
-    /// The obstacle lies in the folder, so it can go away while the engine runs.
+    pub restore_error: Option<Arc<anyhow::Error>>,
+    /// The cause of `restore_error` lies in the folder, so it can go away while the engine runs.
     pub may_improve: bool,
 }
 
@@ -51,7 +54,7 @@ pub enum Checkpoints {
     None,
     /// The engine has some, but its files do not show them as states.
     Hidden,
-    /// Each is a state in the file.
+    /// Each checkpoint appears as a state in the slot's file.
     Visible,
     /// The engine cannot continue without them, so they are stored as a part of the state.
     Essential,
@@ -61,7 +64,7 @@ pub enum Checkpoints {
 pub struct Window {
     /// Files and the prompt cache in RAM contain only the cells of the last window.
     pub is_trimmed: bool,
-    /// In tokens, or more. `None`: unknown.
+    /// An upper bound of the window's size in tokens. `None`: unknown.
     pub size: Option<usize>,
     /// The engine cuts a slot anywhere, without checking that it has the cells before the cut (`--swa-full`).
     pub is_cut_blindly: bool,
@@ -73,7 +76,7 @@ pub struct Files {
     pub states: StateLayout,
 }
 
-impl Traits {
+impl Behavior {
     pub fn has_state(&self) -> bool {
         self.files.as_ref().is_some_and(|files| files.geometry.has_state)
     }
@@ -98,7 +101,7 @@ impl Traits {
 }
 
 impl Files {
-    pub fn open(&self, file: File) -> Result<Dissection> {
-        self.states.dissect(SlotFile::open(file, &self.geometry)?)
+    pub fn open(&self, file: File) -> Result<ParsedSlot> {
+        self.states.parse(SlotFile::open(file, &self.geometry)?)
     }
 }

@@ -1,45 +1,48 @@
-//! What the slots of one engine process have contained, and what may therefore return from its prompt cache in RAM.
+//! Remembers what the slots of one engine process have contained.
+//!
+//! The engine moves displaced prompts to a cache in RAM, from which they can return to any slot. The gateway recognizes
+//! them by their token ids, and thereby knows which tenant owns them and where their checkpoints are.
 
 use std::collections::VecDeque;
 
 use parking_lot::Mutex;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::content::{Content, common_length};
+use super::slot_content::{Content, common_length};
 
 const MAX_ENTRIES: usize = 1024;
 const MAX_TOKENS: usize = 4 << 20;
 
-struct Remembered {
+struct HistoryEntry {
     owner: u128,
     content: Content,
     /// Cancelled once KVKeep has the content, or will not get it.
     storing: CancellationToken,
 }
 
-impl Remembered {
+impl HistoryEntry {
     fn shared(&self, prompt: &[u32]) -> usize {
         common_length(&self.content.tokens, prompt).min(self.content.spoiled_from.unwrap_or(usize::MAX))
     }
 }
 
 #[derive(Default)]
-pub struct Ledger(Mutex<VecDeque<Remembered>>);
+pub struct SlotHistory(Mutex<VecDeque<HistoryEntry>>);
 
-impl Ledger {
+impl SlotHistory {
     /// The content counts as being stored until the result is dropped.
     pub fn add(&self, owner: u128, mut content: Content) -> DropGuard {
         let mut entries = self.0.lock();
         let ids = content.tokens.clone();
         // The engine may have kept either of two contents with the same tokens.
-        for twin in entries.iter_mut().filter(|entry| entry.content.tokens == ids) {
-            content.add_places(twin.content.places.iter().cloned());
-            content.spoiled_from = content.spoiled_from.or(twin.content.spoiled_from);
-            twin.content = content.clone();
+        for duplicate in entries.iter_mut().filter(|entry| entry.content.tokens == ids) {
+            content.add_places(duplicate.content.places.iter().cloned());
+            content.spoiled_from = content.spoiled_from.or(duplicate.content.spoiled_from);
+            duplicate.content = content.clone();
         }
         entries.retain(|entry| entry.owner != owner || entry.content.tokens != ids);
         let storing = CancellationToken::new();
-        entries.push_front(Remembered { owner, content, storing: storing.clone() });
+        entries.push_front(HistoryEntry { owner, content, storing: storing.clone() });
         entries.truncate(MAX_ENTRIES);
         let mut tokens = 0;
         entries.retain(|entry| {
@@ -66,7 +69,8 @@ impl Ledger {
 
     /// Waits for the saves of the owner's contents that share more than `beyond` tokens with a prompt.
     pub async fn stored(&self, owner: u128, prompt: &[u32], beyond: usize) {
-        let matters = |it: &&Remembered| it.owner == owner && !it.storing.is_cancelled() && it.shared(prompt) > beyond;
+        let matters =
+            |it: &&HistoryEntry| it.owner == owner && !it.storing.is_cancelled() && it.shared(prompt) > beyond;
         let open: Vec<_> = self.0.lock().iter().filter(matters).map(|entry| entry.storing.clone()).collect();
         for storing in open {
             storing.cancelled().await;

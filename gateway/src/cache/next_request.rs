@@ -1,4 +1,5 @@
-//! Predicts when the next request of an agent comes, from the gaps that followed its former replies.
+//! Predicts when an agent sends its next request, so that KVKeep can keep its KV cache until then. The prediction comes
+//! from the *gaps* between its past replies and the requests that followed them, and reaches KVKeep as a hint.
 //!
 //! A hint replaces what the eviction policy has learned about a block, so it must know more than the policy does. A fixed time for each ending
 //! does not, and neither do the few gaps of a chat: both cost hits in the public traces.
@@ -21,16 +22,16 @@ const NEWEST_WEIGHT: f64 = 0.2;
 const GAP_SECONDS: (f64, f64) = (1.0, 3600.0);
 
 #[derive(Default)]
-pub struct Pace(Mutex<SessionPaces>);
+pub struct GapPredictor(Mutex<GapsBySession>);
 
 #[derive(Default)]
-struct SessionPaces {
-    recent: HashMap<String, SessionPace>,
-    older: HashMap<String, SessionPace>,
+struct GapsBySession {
+    recent: HashMap<String, SessionGaps>,
+    older: HashMap<String, SessionGaps>,
 }
 
 #[derive(Default)]
-struct SessionPace {
+struct SessionGaps {
     /// The reply that no request has followed yet. The wall clock also counts the time in which a laptop sleeps.
     waiting: Option<(Ending, SystemTime)>,
     after_call: MeanGap,
@@ -44,7 +45,7 @@ struct MeanGap {
     count: u32,
 }
 
-impl Pace {
+impl GapPredictor {
     pub fn arrived(&self, turn: &Turn) {
         if let Some(session) = &turn.session {
             self.0.lock().of(&session.id).arrived(SystemTime::now());
@@ -63,10 +64,10 @@ impl Pace {
     }
 }
 
-impl SessionPaces {
-    fn of(&mut self, id: &str) -> &mut SessionPace {
+impl GapsBySession {
+    fn of(&mut self, id: &str) -> &mut SessionGaps {
         let (id, pace) = (self.recent.remove_entry(id).or_else(|| self.older.remove_entry(id)))
-            .unwrap_or_else(|| (id.to_owned(), SessionPace::default()));
+            .unwrap_or_else(|| (id.to_owned(), SessionGaps::default()));
         if self.recent.len() >= GENERATION {
             self.older = std::mem::take(&mut self.recent);
         }
@@ -74,7 +75,7 @@ impl SessionPaces {
     }
 }
 
-impl SessionPace {
+impl SessionGaps {
     fn arrived(&mut self, now: SystemTime) {
         // A clock that was set back measures nothing.
         if let Some((ending, at)) = self.waiting.take()
@@ -117,7 +118,7 @@ mod tests {
 
     /// Returns the predicted seconds after each reply. A step is the ending of a reply, and the gap that follows.
     fn predictions(steps: &[(Ending, u64)]) -> Vec<Option<u64>> {
-        let mut pace = SessionPace::default();
+        let mut pace = SessionGaps::default();
         let mut now = SystemTime::UNIX_EPOCH;
         let step = |(ending, gap): &(Ending, u64)| {
             pace.arrived(now);
@@ -149,7 +150,7 @@ mod tests {
 
     #[test]
     fn memory_is_bounded_and_keeps_the_active_sessions() {
-        let mut paces = SessionPaces::default();
+        let mut paces = GapsBySession::default();
         paces.of("active").after_call.add(Duration::from_secs(5));
         for n in 0..3 * GENERATION {
             paces.of(&n.to_string());

@@ -1,4 +1,8 @@
-//! Fills the slot of a request before the engine gets it.
+//! Prepares a slot before its request goes to the engine.
+//!
+//! The slot may contain a useful prefix, nothing of value, or KV cache that this tenant must not reuse. The gateway
+//! clears what is unsafe, and restores a prefix from KVKeep if that improves the hit. For a model with a sliding window
+//! or recurrent layers, it then prefills the prompt in the steps that `state_plan` chooses.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -9,22 +13,22 @@ use kvkeep_client::Call;
 use kvkeep_core::RequestInfo;
 use serde_json::{Map, Value};
 
-use super::content::{CHECKPOINT_SPACING, Content, Reuse, common_length};
+use super::behavior::{Behavior, Checkpoints};
 use super::instance::Instance;
 use super::keys::BLOCK_TOKENS;
 use super::namespaces::Binding;
 use super::prompt::question_starts;
 use super::server::Prefill;
-use super::stops::{BRANCH_MARGIN, Itinerary, Landmarks, STATE_EVERY};
+use super::slot_content::{CHECKPOINT_SPACING, Content, Reuse, common_length};
+use super::slot_table::Reservation;
+use super::state_plan::{BRANCH_MARGIN, PromptPositions, STATE_EVERY, StatePlan};
 use super::store::{Found, Store};
-use super::table::Reservation;
-use super::traits::{Checkpoints, Traits};
 use super::usage::Usage;
 use crate::turn::Turn;
 
-/// Loading may take so many times the limit of a lookup longer than the probe suggests for computing, since later tokens are slower.
+/// Loading may exceed the estimated time for computing by this many lookup timeouts, since later tokens are slower.
 const LOAD_GRACE: u32 = 4;
-/// The same for the wait until an earlier request is stored.
+/// The wait for an earlier request's save may exceed the time for computing its tokens by this many lookup timeouts.
 const STORE_GRACE: u32 = 2;
 /// A low estimate for a restore, which replaces the whole slot even if it adds only a few tokens.
 const RESTORE_BYTES_PER_SECOND: f64 = 500e6;
@@ -34,7 +38,7 @@ const NEGLIGIBLE: Duration = Duration::from_millis(10);
 /// What the parts of a request's handling share.
 pub struct Request {
     pub instance: Arc<Instance>,
-    pub traits: Arc<Traits>,
+    pub behavior: Arc<Behavior>,
     /// `None`: nothing is loaded or saved.
     pub binding: Option<Arc<Binding>>,
     pub turn: Turn,
@@ -46,21 +50,21 @@ pub struct Request {
     pub sizes_shifts: bool,
 }
 
-/// How a request has left its slot.
+/// How far a request has come when its slot is saved.
 #[derive(Clone, Copy)]
-pub enum Occasion {
-    /// With the time in which the next request is due.
+pub enum RequestProgress {
+    /// The answer is complete. The value predicts the time until the session's next request.
     Finished(Option<Duration>),
     /// The client has left, or the prompt is computed only in part so far.
     Unfinished,
 }
 
-/// The stay of a request in a slot.
-pub struct Visit {
+/// A request together with the slot that it occupies, from the restore to the save.
+pub struct ActiveRequest {
     pub slot: Reservation,
     pub request: Arc<Request>,
     pub usage: Usage,
-    pub occasion: Occasion,
+    pub progress: RequestProgress,
     /// What the engine takes from the slot at its next call.
     pub reuse: Reuse,
     /// The length of the last stored state, and those whose states are still to be stored.
@@ -93,33 +97,41 @@ impl Drop for Request {
     }
 }
 
-impl Visit {
+impl ActiveRequest {
     pub fn new(request: Request, slot: Reservation) -> Self {
         tracing::debug!(slot = slot.id, "a request has taken a slot");
-        let (usage, reuse, stored, marks) = Default::default();
-        Self { request: Arc::new(request), slot, usage, occasion: Occasion::Unfinished, reuse, stored, marks }
+        Self {
+            request: Arc::new(request),
+            slot,
+            usage: Usage::default(),
+            progress: RequestProgress::Unfinished,
+            reuse: Reuse::default(),
+            stored: 0,
+            marks: Vec::new(),
+        }
     }
 
     /// Gives the slot the most that the engine or KVKeep has of the prompt. Returns whether the engine may reuse the slot.
     pub async fn prepare(&mut self, body: &Map<String, Value>) -> bool {
         let request = Arc::clone(&self.request);
-        let Request { instance, traits, prompt, .. } = &*request;
+        let Request { instance, behavior, prompt, .. } = &*request;
         let wants_cache = body
             .get("cache_prompt")
             .and_then(Value::as_bool)
-            .unwrap_or(request.binding.is_some() || !traits.caches_on_request);
+            .unwrap_or(request.binding.is_some() || !behavior.caches_on_request);
         let content = &self.slot.known.content;
         let known = if prompt.is_empty() { &request.opening } else { prompt };
-        let is_usable =
-            wants_cache && self.slot.is_own() && !content.may_overflow(known, instance.room(self.slot.crowd), traits);
+        let is_usable = wants_cache
+            && self.slot.is_own()
+            && !content.may_overflow(known, instance.checkpoint_limits(self.slot.occupied_cells), behavior);
         if prompt.is_empty() {
-            return is_usable && content.suits_unknown_prompt(&request.opening, traits);
+            return is_usable && content.suits_unknown_prompt(&request.opening, behavior);
         }
         let common = if self.slot.is_own() { common_length(&content.tokens, prompt) } else { 0 };
         // The state after an answer is stored, or on its way.
         self.stored = if common == content.length() { common } else { 0 };
-        let reuse = content.reuse(&prompt[..self.cut().unwrap_or(prompt.len())], traits);
-        let is_useful = |reuse: &Reuse| reuse.most > 0 || !instance.fears_swaps(traits, prompt);
+        let reuse = content.reuse(&prompt[..self.cut().unwrap_or(prompt.len())], behavior);
+        let is_useful = |reuse: &Reuse| reuse.most > 0 || !instance.must_prevent_swaps(behavior, prompt);
         match reuse.filter(|reuse| is_usable && is_useful(reuse)) {
             Some(reuse) => self.reuse = reuse,
             None => self.empty().await,
@@ -127,8 +139,8 @@ impl Visit {
         if !wants_cache {
             return false;
         }
-        let mut plan = Itinerary::default();
-        if let Some(at) = self.fill(common).await.filter(|_| traits.has_state()) {
+        let mut plan = StatePlan::default();
+        if let Some(at) = self.fill(common).await.filter(|_| behavior.has_state()) {
             plan = self.plan(at, body).await;
         }
         if let Some(cut) = self.cut().filter(|cut| plan.stops.range(..=*cut).next().is_none()) {
@@ -145,36 +157,36 @@ impl Visit {
                 self.save(instance.shared.saves.enter()).await;
             }
         }
-        self.slot.is_own() && (self.slot.known.content.length() > 0 || !instance.fears_swaps(traits, prompt))
+        self.slot.is_own() && (self.slot.known.content.length() > 0 || !instance.must_prevent_swaps(behavior, prompt))
     }
 
     /// Returns where the slot must be cut first, so that the engine does not replace it with something that must not be reused.
     fn cut(&self) -> Option<usize> {
-        let Request { instance, traits, prompt, .. } = &*self.request;
+        let Request { instance, behavior, prompt, .. } = &*self.request;
         let content = &self.slot.known.content;
-        (instance.fears_swaps(traits, prompt) && content.may_be_swapped(prompt, traits.swaps))
+        (instance.must_prevent_swaps(behavior, prompt) && content.may_be_swapped(prompt, behavior.swaps))
             .then(|| common_length(&content.tokens, prompt))
     }
 
     /// Afterwards, the slot is the tenant's if it is certainly empty.
     async fn empty(&mut self) {
-        let Request { instance, traits, .. } = &*self.request;
+        let Request { instance, behavior, .. } = &*self.request;
         let is_empty = self.slot.known.is_confirmed && self.slot.known.content.length() == 0;
         self.reuse = Reuse::default();
         self.slot.disown();
-        if traits.files.is_some() && (is_empty || instance.server.erase(self.slot.id).await.is_ok()) {
+        if behavior.files.is_some() && (is_empty || instance.server.erase(self.slot.id).await.is_ok()) {
             self.slot.claim(Content::default());
         }
     }
 
     /// Restores what KVKeep has, if that is better than the slot's content. `None`: KVKeep is not available.
-    async fn fill(&mut self, common: usize) -> Option<Landmarks> {
+    async fn fill(&mut self, common: usize) -> Option<PromptPositions> {
         let request = Arc::clone(&self.request);
         let binding = request.binding.as_ref()?;
         let began = Instant::now();
         // The engine must compute the last token, to get its logits.
         let reusable = &request.prompt[..request.prompt.len() - 1];
-        let closest = request.instance.ledger.closest(self.slot.owner, reusable);
+        let closest = request.instance.history.closest(self.slot.owner, reusable);
         let watched = closest.as_ref().map_or(0, |(shared, _)| *shared);
         let branch = watched.max(common);
         let closest = closest.filter(|(shared, _)| *shared > self.reuse.least).map(|(_, closest)| closest);
@@ -183,10 +195,10 @@ impl Visit {
             let store =
                 binding.store(false).await.filter(|_| attempt == 0 || began.elapsed() < request.lookups(LOAD_GRACE))?;
             let gain = branch.saturating_sub(self.reuse.least);
-            let patience =
+            let max_wait =
                 store.compute_time(gain) + if gain < BLOCK_TOKENS { NEGLIGIBLE } else { request.lookups(STORE_GRACE) };
-            let saves = request.instance.ledger.stored(self.slot.owner, reusable, self.reuse.least);
-            let _ = tokio::time::timeout(patience, saves).await;
+            let saves = request.instance.history.stored(self.slot.owner, reusable, self.reuse.least);
+            let _ = tokio::time::timeout(max_wait, saves).await;
             let neighbour = closest.as_ref().map_or(&[][..], |closest| &closest.tokens);
             let found = match store.find(reusable, neighbour, &request.call().reported()).await {
                 _ if !store.is_current() => continue,
@@ -210,22 +222,22 @@ impl Visit {
             }
             store.report(&found, own, restores.then_some(true));
             self.stored = self.stored.max(found.tokens);
-            return Some(Landmarks {
+            return Some(PromptPositions {
                 stored: self.stored,
                 blocks: found.blocks,
                 branch,
                 watched,
-                ..Landmarks::default()
+                ..PromptPositions::default()
             });
         }
         None
     }
 
     fn is_worth(&self, store: &Store, stored: usize, branch: usize) -> bool {
-        let Request { traits, prompt, .. } = &*self.request;
+        let Request { behavior, prompt, .. } = &*self.request;
         let Reuse { least, most } = self.reuse;
         // A restore that drops checkpoints is left out as long as the hit stays within a block of what is known.
-        let margin = match traits.has_state() && least > 0 && !self.keeps_checkpoints(stored) {
+        let margin = match behavior.has_state() && least > 0 && !self.keeps_checkpoints(stored) {
             true if (stored..least + BLOCK_TOKENS).contains(&branch) => BLOCK_TOKENS,
             true => BLOCK_TOKENS - BRANCH_MARGIN,
             false => 0,
@@ -234,35 +246,37 @@ impl Visit {
         let is_faster = seconds < (store.compute_time(stored.saturating_sub(least)) + NEGLIGIBLE).as_secs_f64();
         let is_other = least == 0 || (stored > least + 1 && !self.slot.known.content.is_similar(prompt));
         // Checkpoints lie far apart, so the hope for an unknown one just behind a stored state is not worth the whole hit.
-        let is_hope = traits.window.is_none() && most <= self.slot.known.content.obscure_below;
-        let is_best = stored >= most || (is_hope && most < stored + BLOCK_TOKENS);
+        let is_speculative = behavior.window.is_none() && most <= self.slot.known.content.unobserved_below;
+        let is_best = stored >= most || (is_speculative && most < stored + BLOCK_TOKENS);
         stored > least + margin && is_best && (is_faster || is_other)
     }
 
     /// A restore leaves hidden checkpoints in place, and the engine then drops those beyond it. Returns whether the others are right.
     fn keeps_checkpoints(&self, restored: usize) -> bool {
-        let Request { traits, prompt, .. } = &*self.request;
+        let Request { behavior, prompt, .. } = &*self.request;
         let content = &self.slot.known.content;
         let common = common_length(&content.tokens, prompt);
         let is_on_path = restored < common || (restored == common && !content.may_have_checkpoint(common + 1));
-        traits.checkpoints == Checkpoints::Hidden && common > 0 && (is_on_path || common == content.length())
+        behavior.checkpoints == Checkpoints::Hidden && common > 0 && (is_on_path || common == content.length())
     }
 
     /// Keeps as much as possible of the hit that a restore is about to replace, since a later prompt can branch before the restored state.
-    async fn salvage(&mut self, store: &Store, restored: usize) -> Result<()> {
+    async fn preserve_hit(&mut self, store: &Store, restored: usize) -> Result<()> {
         let request = Arc::clone(&self.request);
-        let Request { instance, traits, prompt, .. } = &*request;
+        let Request { instance, behavior, prompt, .. } = &*request;
         let content = &self.slot.known.content;
         let hit = self.reuse.least;
         let common = common_length(&content.tokens, prompt);
         let opening = &prompt[..=hit];
-        let loses_window = traits.window.is_some()
+        let loses_window = behavior.window.is_some()
             && (BLOCK_TOKENS..content.length().min(restored - 1)).contains(&hit)
             && self.cut().is_none()
-            && content.reuse(opening, traits).is_some_and(|reuse| reuse.least == hit)
+            && content.reuse(opening, behavior).is_some_and(|reuse| reuse.least == hit)
             && store.find(opening, &[], &request.call().uncounted()).await?.tokens < hit;
-        let loses_checkpoints =
-            traits.checkpoints == Checkpoints::Hidden && hit > 0 && hit == common && !self.keeps_checkpoints(restored);
+        let loses_checkpoints = behavior.checkpoints == Checkpoints::Hidden
+            && hit > 0
+            && hit == common
+            && !self.keeps_checkpoints(restored);
         if loses_window || loses_checkpoints {
             // This token drops only the checkpoints of the other branch.
             self.compute(hit + 1, None).await?;
@@ -276,7 +290,7 @@ impl Visit {
 
     async fn restore(&mut self, store: &Store, found: &Found) -> Result<()> {
         let request = Arc::clone(&self.request);
-        let Request { instance, traits, prompt, .. } = &*request;
+        let Request { instance, behavior, prompt, .. } = &*request;
         let id = self.slot.id;
         let server = &instance.server;
         let tokens = &prompt[..found.tokens];
@@ -286,13 +300,13 @@ impl Visit {
         let call = request.call().within(limit);
         let loaded = tokio::time::timeout(limit, store.load(tokens, found, name.create()?, &call)).await;
         loaded.with_context(|| format!("{} tokens were not loaded within {limit:?}", found.tokens))??;
-        self.salvage(store, found.tokens).await?;
+        self.preserve_hit(store, found.tokens).await?;
         let kept =
             self.keeps_checkpoints(found.tokens).then(|| self.slot.known.content.continued(tokens, found.tokens));
         // If this request ends before the confirmation, the slot may have the KV cache of other weights.
         self.slot.disown();
         let restored = async {
-            if traits.hides_checkpoints() && kept.is_none() {
+            if behavior.hides_checkpoints() && kept.is_none() {
                 // Nothing else makes the engine drop the checkpoints of the former content.
                 server.compute(id, &prompt[..1], false).await?;
             }
@@ -319,8 +333,8 @@ impl Visit {
         Ok(())
     }
 
-    async fn plan(&self, mut at: Landmarks, body: &Map<String, Value>) -> Itinerary {
-        let Request { instance, traits, prompt, .. } = &*self.request;
+    async fn plan(&self, mut at: PromptPositions, body: &Map<String, Value>) -> StatePlan {
+        let Request { instance, behavior, prompt, .. } = &*self.request;
         let content = &self.slot.known.content;
         if prompt.len() >= at.stored + STATE_EVERY || at.blocks > at.stored || at.branch > at.stored + BLOCK_TOKENS {
             at.questions = question_starts(&instance.server, body, prompt).await;
@@ -328,9 +342,9 @@ impl Visit {
         at.last_batch = prompt.len().saturating_sub(instance.batch_tokens.load(Ordering::Relaxed));
         // A stop does not reuse a slot from which nothing is expected.
         let content = if self.reuse.most > 0 { content } else { &Content::default() };
-        let mut plan = Itinerary::plan(prompt, at, content, self.reuse, traits);
+        let mut plan = StatePlan::plan(prompt, at, content, self.reuse, behavior);
         let is_restored = content.floor > 0 && content.floor == content.length();
-        if traits.hides_checkpoints() && is_restored && content.floor + CHECKPOINT_SPACING < at.last_batch {
+        if behavior.hides_checkpoints() && is_restored && content.floor + CHECKPOINT_SPACING < at.last_batch {
             // A short batch turns the restored state into a checkpoint.
             plan.stops.entry(content.floor + 1).or_insert(false);
         }
@@ -340,10 +354,10 @@ impl Visit {
 
     /// Has the engine compute the prompt up to `length`.
     async fn compute(&mut self, length: usize, adapters: Option<&Value>) -> Result<()> {
-        let Request { instance, traits, prompt, .. } = &*self.request;
+        let Request { instance, behavior, prompt, .. } = &*self.request;
         let content = &self.slot.known.content;
         let reuses = Some(self.slot.is_own() && self.reuse.most > 0);
-        let options = Prefill { reuses, reports_batches: traits.has_state(), adapters };
+        let options = Prefill { reuses, reports_batches: behavior.has_state(), adapters };
         let done = instance.server.prefill(self.slot.id, &prompt[..length], &options).await?;
         instance.check_hit(self.reuse.least.min(length - 1), done.cached);
         if let Some(batch) = done.batch_tokens() {
@@ -352,7 +366,12 @@ impl Visit {
         self.usage.add_ahead(length.saturating_sub(done.cached), done.time);
         let mut content = content.continued(&prompt[..length], done.cached);
         content.add_places(done.batches.iter().map(|start| *start..=*start));
-        content.infer_checkpoints(&done.batches, length, instance.room(self.slot.crowd), traits);
+        content.infer_checkpoints(
+            &done.batches,
+            length,
+            instance.checkpoint_limits(self.slot.occupied_cells),
+            behavior,
+        );
         self.slot.claim(content);
         self.reuse = Reuse::exactly(length);
         Ok(())

@@ -1,4 +1,8 @@
-//! The folder through which slot files travel. Gateways in front of one engine also lock its slots there.
+//! Manages the files in `--slot-dir`.
+//!
+//! The engine saves and restores slots only through files in one folder, which the gateway shares with it. Several
+//! gateways can serve one engine, so the folder also contains a lock file for each slot, which records the owner of its
+//! content.
 
 use std::fs::{self, File, TryLockError};
 use std::io;
@@ -7,8 +11,8 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
 
-use super::content::Content;
 use super::format::to_bytes;
+use super::slot_content::Content;
 use super::weights::digest_of;
 
 /// Who has used a slot last. It is the content of the slot's lock file.

@@ -1,4 +1,5 @@
-//! Finds the [`Traits`] of a new engine process with a few short prompts in one slot.
+//! Detects the [`Behavior`] of a new engine process. The engine does not report how it reuses slots, so the gateway
+//! runs a *trial*: it sends a few short prompts to one slot, and observes the results.
 //!
 //! The gateway tries each new process with about 100 tokens, or up to 450 if its checkpoints are hidden. It learns
 //! whether restores work, when the engine swaps a slot with its prompt cache in RAM, and how it treats checkpoints and
@@ -12,14 +13,14 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use bytes::Bytes;
 use tokio::task::block_in_place;
 
-use super::content::{CHECKPOINT_SPACING, OPENING_TOKENS};
-use super::folder::Folder;
+use super::behavior::{Behavior, Checkpoints, Files, Swaps, Window};
 use super::format::SlotFile;
-use super::format::state::{Dissection, StateLayout};
+use super::format::state::{ParsedSlot, StateLayout};
 use super::identity::saved_file;
 use super::server::{Prefill, Props, Server};
-use super::table::Reservation;
-use super::traits::{Checkpoints, Files, Swaps, Traits, Window};
+use super::slot_content::{CHECKPOINT_SPACING, OPENING_TOKENS};
+use super::slot_dir::Folder;
+use super::slot_table::Reservation;
 
 const SAMPLE_TOKENS: usize = 22;
 /// Shows batches of up to 256 tokens. Larger ones show when the gateway computes a prompt ahead.
@@ -28,7 +29,7 @@ const BATCH_SAMPLE_TOKENS: usize = 264;
 const WINDOWS: (usize, usize) = (128, 16384);
 const DISPLACED: &str = "another request has displaced the gateway's trial";
 
-pub struct Trial<'a> {
+pub struct Detector<'a> {
     pub server: &'a Server,
     pub folder: &'a Folder,
     pub props: &'a Props,
@@ -42,8 +43,8 @@ fn random_tokens(count: usize) -> Vec<u32> {
     (0..count).map(|_| rand::random_range(130..227)).collect()
 }
 
-impl Trial<'_> {
-    pub async fn run(&self) -> Result<Traits> {
+impl Detector<'_> {
+    pub async fn run(&self) -> Result<Behavior> {
         let server = self.server;
         let id = self.slot.id;
         let prompt = random_tokens(SAMPLE_TOKENS + 1);
@@ -56,40 +57,41 @@ impl Trial<'_> {
         let continued = self.cached(&prompt).await?;
         let lacks_length = sample.is_ok() && server.slots().await.get(id).is_none_or(|slot| slot.length.is_none());
         let tells_length = lacks_length && server.length(id, self.folder).await == Some(prompt.len());
-        let mut traits = Traits { tells_length, ..Traits::default() };
+        let mut behavior = Behavior { tells_length, ..Behavior::default() };
         // Otherwise a swap would not show, or a restart with other flags.
         if continued > SAMPLE_TOKENS / 2 + 1 && self.props.identify_process() {
-            traits.swaps = self.swaps(&prompt).await?;
+            behavior.swaps = self.swaps(&prompt).await?;
         }
         let other = random_tokens(9);
         self.cached(&other[..8]).await?;
-        traits.caches_on_request = continued > 0 && server.prefill(id, &other, &Prefill::default()).await?.cached == 0;
+        behavior.caches_on_request =
+            continued > 0 && server.prefill(id, &other, &Prefill::default()).await?.cached == 0;
         let outcome = match sample {
             Ok((files, sample)) => {
-                self.examine_states(&mut traits, &files, &sample, continued).await?;
-                traits.files = Some(files.clone());
-                traits.unified_slots = if files.geometry.is_unified() == Some(false) { 1 } else { self.props.slots };
+                self.examine_states(&mut behavior, &files, &sample, continued).await?;
+                behavior.files = Some(files.clone());
+                behavior.unified_slots = if files.geometry.is_unified() == Some(false) { 1 } else { self.props.slots };
                 if self.has_draft_model(&first.speculation).await {
                     Err(anyhow!("the engine has a draft model, whose KV cache is missing from slot files"))
                 } else {
-                    let restores = self.try_restores(&mut traits, &files, &sample, &prompt, continued).await;
-                    traits.may_improve = restores.is_err();
+                    let restores = self.try_restores(&mut behavior, &files, &sample, &prompt, continued).await;
+                    behavior.may_improve = restores.is_err();
                     restores
                 }
             }
             Err(error) => {
-                traits.may_improve = self.folder.exists() && server.erase(id).await.is_ok();
+                behavior.may_improve = self.folder.exists() && server.erase(id).await.is_ok();
                 let advice = "the engine refuses slot files: start it with --slot-save-path, and without --mmproj";
-                Err(if traits.may_improve || !self.folder.exists() { error } else { error.context(advice) })
+                Err(if behavior.may_improve || !self.folder.exists() { error } else { error.context(advice) })
             }
         };
-        traits.obstacle = outcome.err().map(Arc::new);
-        traits.keeps_idle_windows = traits.shares_window_cells() && self.keeps_idle_slots().await?;
-        if traits.files.is_some() {
+        behavior.restore_error = outcome.err().map(Arc::new);
+        behavior.keeps_idle_windows = behavior.shares_window_cells() && self.keeps_idle_slots().await?;
+        if behavior.files.is_some() {
             server.erase(id).await?;
         }
         ensure!(server.props().await? == *self.props, "the engine has restarted");
-        Ok(traits)
+        Ok(behavior)
     }
 
     async fn cached(&self, tokens: &[u32]) -> Result<usize> {
@@ -104,13 +106,13 @@ impl Trial<'_> {
         saved_file(self.server, self.slot, self.folder.probe_name(self.slot.id)).await?.context(DISPLACED)
     }
 
-    async fn sample(&self, tokens: &[u32]) -> Result<(Files, Dissection)> {
+    async fn sample(&self, tokens: &[u32]) -> Result<(Files, ParsedSlot)> {
         let file = self.saved().await?;
         block_in_place(|| {
             let (geometry, file) = SlotFile::examine(file)?;
             ensure!(file.tokens == tokens, DISPLACED);
             let states = StateLayout::of(&file, &geometry)?;
-            let sample = states.dissect(file)?;
+            let sample = states.parse(file)?;
             Ok((Files { geometry, states }, sample))
         })
     }
@@ -150,9 +152,9 @@ impl Trial<'_> {
 
     async fn examine_states(
         &self,
-        traits: &mut Traits,
+        behavior: &mut Behavior,
         files: &Files,
-        sample: &Dissection,
+        sample: &ParsedSlot,
         continued: usize,
     ) -> Result<()> {
         if !files.geometry.has_state {
@@ -162,7 +164,7 @@ impl Trial<'_> {
         let is_window = files.states.window_bytes().is_some();
         let watched = Prefill { reuses: Some(false), reports_batches: true, adapters: None };
         let batches = self.server.prefill(self.slot.id, &tokens, &watched).await?.batches;
-        traits.checkpoints = match sample.checkpoints.last() {
+        behavior.checkpoints = match sample.checkpoints.last() {
             Some(_) if !is_window && continued < SAMPLE_TOKENS => Checkpoints::Essential,
             Some((_, state)) if is_window || state.size() == sample.last.size() => Checkpoints::Visible,
             // The engine splits so short a prompt only to make a checkpoint.
@@ -171,15 +173,16 @@ impl Trial<'_> {
         };
         if is_window {
             let is_cut_blindly = self.cached(&[tokens[0], tokens[1], 128]).await? == 2;
-            traits.window = Some(Window { is_trimmed: files.states.is_always_trimmed(), size: None, is_cut_blindly });
+            behavior.window = Some(Window { is_trimmed: files.states.is_always_trimmed(), size: None, is_cut_blindly });
         }
-        if traits.checkpoints == Checkpoints::Hidden {
+        if behavior.checkpoints == Checkpoints::Hidden {
             let tokens = random_tokens(BATCH_SAMPLE_TOKENS.min(self.props.context.saturating_sub(2)));
-            traits.batch_tokens = self.server.prefill(self.slot.id, &tokens, &watched).await?.batch_tokens();
+            behavior.batch_tokens = self.server.prefill(self.slot.id, &tokens, &watched).await?.batch_tokens();
             let longer = [&tokens[..], &random_tokens(CHECKPOINT_SPACING + OPENING_TOKENS)].concat();
             if !is_window && longer.len() + 2 < self.props.context {
                 self.cached(&longer).await?;
-                traits.keeps_one_checkpoint = self.cached(&[&tokens[..tokens.len() - 2], &[128]].concat()).await? == 0;
+                behavior.keeps_one_checkpoint =
+                    self.cached(&[&tokens[..tokens.len() - 2], &[128]].concat()).await? == 0;
             }
         }
         Ok(())
@@ -196,9 +199,9 @@ impl Trial<'_> {
 
     async fn try_restores(
         &self,
-        traits: &mut Traits,
+        behavior: &mut Behavior,
         files: &Files,
-        sample: &Dissection,
+        sample: &ParsedSlot,
         prompt: &[u32],
         continued: usize,
     ) -> Result<()> {
@@ -215,9 +218,9 @@ impl Trial<'_> {
         drop(name);
         let cached = self.cached(prompt).await?;
         // Some builds continue a window only once it is full.
-        let is_used = cached >= continued || traits.window.is_some();
+        let is_used = cached >= continued || behavior.window.is_some();
         ensure!(is_used, "the engine has used {cached} of {SAMPLE_TOKENS} restored tokens");
-        let Some(window) = &mut traits.window else { return Ok(()) };
+        let Some(window) = &mut behavior.window else { return Ok(()) };
         let longest = self.props.context.saturating_sub(4).max(2);
         window.is_trimmed = window.is_trimmed || !self.reaches(files, sample, longest, true).await?;
         if !(window.is_trimmed && window.is_cut_blindly) {
@@ -226,14 +229,14 @@ impl Trial<'_> {
         Ok(())
     }
 
-    async fn restore_sparse(&self, files: &Files, sample: &Dissection, length: usize, variant: usize) -> Result<()> {
+    async fn restore_sparse(&self, files: &Files, sample: &ParsedSlot, length: usize, variant: usize) -> Result<()> {
         let name = self.folder.probe_name(self.slot.id);
         files.states.write_sparse(&name.create()?, &files.geometry, sample, length, variant)?;
         self.server.restore(self.slot.id, &name.name, length).await
     }
 
     /// Whether the window's cell at position 0 may influence the token at `position`. An engine that `trims` shows that in its file.
-    async fn reaches(&self, files: &Files, sample: &Dissection, position: usize, trims: bool) -> Result<bool> {
+    async fn reaches(&self, files: &Files, sample: &ParsedSlot, position: usize, trims: bool) -> Result<bool> {
         if trims {
             self.restore_sparse(files, sample, position + 1, 0).await?;
             return Ok(files.states.read_sparse(&self.saved().await?, &files.geometry)?.0);
@@ -253,7 +256,7 @@ impl Trial<'_> {
     async fn window_size(
         &self,
         files: &Files,
-        sample: &Dissection,
+        sample: &ParsedSlot,
         limit: usize,
         trims: bool,
     ) -> Result<Option<usize>> {

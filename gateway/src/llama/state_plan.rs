@@ -1,4 +1,9 @@
-//! Decides where within a prompt states are stored, and where the engine must stop for that.
+//! Chooses the positions in a prompt at which the model's state is stored.
+//!
+//! A model with a sliding window or recurrent layers can resume only where its state was saved, and states are too
+//! large to save at every token. The gateway therefore picks the positions at which later prompts are likely to branch.
+//! Where the engine would not keep such a state by itself, the gateway adds a *stop*: it prefills the prompt only up to
+//! there, and saves the slot.
 //!
 //! | state | serves | stored if it lies this far beyond the former one |
 //! |---|---|---|
@@ -33,10 +38,10 @@
 
 use std::collections::BTreeMap;
 
-use super::content::{Content, OPENING_TOKENS, Reuse, Room, common_length};
+use super::behavior::{Behavior, Checkpoints};
 use super::format::state::Checkpoint;
 use super::keys::BLOCK_TOKENS;
-use super::traits::{Checkpoints, Traits};
+use super::slot_content::{CheckpointLimits, Content, OPENING_TOKENS, Reuse, common_length};
 
 /// A stop delays the answer, so where no prompt has branched yet, it must lie this many tokens after the former state.
 pub const STATE_EVERY: usize = 256;
@@ -47,39 +52,39 @@ const ROLE_TOKENS: usize = 8;
 
 /// Positions in a prompt.
 #[derive(Clone, Copy, Default)]
-pub struct Landmarks {
+pub struct PromptPositions {
     /// The last stored state.
     pub stored: usize,
     /// The end of the stored blocks.
     pub blocks: usize,
-    /// Where it leaves the closest prompt that the engine has had.
+    /// Where the prompt diverges from the closest one that the engine has had.
     pub branch: usize,
-    /// The same among the prompts whose slots the gateway has saved.
+    /// Where the prompt diverges from the closest one whose slot the gateway has saved.
     pub watched: usize,
     /// The texts of the first and the last question.
     pub questions: [usize; 2],
-    /// One batch before its end.
+    /// One batch before the end of the prompt.
     pub last_batch: usize,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Itinerary {
+pub struct StatePlan {
     /// The lengths at which the engine stops, and whether the slot is saved there.
     pub stops: BTreeMap<usize, bool>,
     /// The lengths whose states are stored, from the next file that is saved.
     pub marks: Vec<usize>,
 }
 
-impl Itinerary {
-    pub fn plan(prompt: &[u32], at: Landmarks, content: &Content, reuse: Reuse, traits: &Traits) -> Self {
+impl StatePlan {
+    pub fn plan(prompt: &[u32], at: PromptPositions, content: &Content, reuse: Reuse, behavior: &Behavior) -> Self {
         let mut plan = Self::default();
-        if traits.checkpoints == Checkpoints::Essential {
+        if behavior.checkpoints == Checkpoints::Essential {
             return plan;
         }
         let end = prompt.len().saturating_sub(OPENING_TOKENS);
         let common = common_length(&content.tokens, prompt);
         // Newer builds do not continue a window until it is full.
-        let unfilled = traits.window.filter(|window| window.is_trimmed).and_then(|window| window.size).unwrap_or(0);
+        let unfilled = behavior.window.filter(|window| window.is_trimmed).and_then(|window| window.size).unwrap_or(0);
         // A stop must not make the engine return to an earlier checkpoint.
         let can_stop = |length: usize| {
             let is_as_good = |there: Reuse| there.most + 1 >= reuse.most;
@@ -89,11 +94,11 @@ impl Itinerary {
                 && content.checkpoints.iter().any(|checkpoint| checkpoint.tokens == length);
             (unfilled + 1..prompt.len()).contains(&length)
                 && !ends_at_checkpoint
-                && (length > common || content.reuse(&prompt[..length], traits).is_some_and(is_as_good))
+                && (length > common || content.reuse(&prompt[..length], behavior).is_some_and(is_as_good))
         };
         let is_free = |length: usize| length > reuse.most && can_stop(length);
-        let is_visible = traits.checkpoints == Checkpoints::Visible;
-        let hides_states = traits.hides_checkpoints() && traits.window.is_none();
+        let is_visible = behavior.checkpoints == Checkpoints::Visible;
+        let hides_states = behavior.hides_checkpoints() && behavior.window.is_none();
 
         let branch = at.branch.max(at.blocks);
         let mut former = at.stored;
@@ -105,7 +110,7 @@ impl Itinerary {
             false => vec![branch - BLOCK_TOKENS, branch],
         };
         for mark in marks.into_iter().filter(|mark| *mark > at.stored + 1) {
-            let (mark, stop) = match traits.window {
+            let (mark, stop) = match behavior.window {
                 // The checkpoint of this stop has the whole first window.
                 _ if mark <= unfilled && reuse.most <= unfilled => {
                     (mark, is_visible.then_some(unfilled + OPENING_TOKENS))
@@ -129,7 +134,7 @@ impl Itinerary {
             .extend(Some(at.watched).filter(|mark| (at.stored + BLOCK_TOKENS..at.branch.min(end)).contains(mark)));
         // The checkpoints of stops can displace the one from which the engine resumes.
         if is_visible && !plan.stops.is_empty() && reuse.most < common {
-            plan.marks.push(reuse.most + usize::from(traits.window.is_some()));
+            plan.marks.push(reuse.most + usize::from(behavior.window.is_some()));
         }
         for mark in [at.questions[0].min(end), end] {
             let distance = mark.saturating_sub(if mark < former { at.stored } else { former });
@@ -146,7 +151,7 @@ impl Itinerary {
             plan.marks.extend((is_due || distance >= STATE_EVERY).then_some(mark));
         }
         // These stops leave the checkpoints that the engine would have made without the others.
-        let last_stop = plan.stops.keys().max().copied().filter(|_| traits.checkpoints != Checkpoints::None);
+        let last_stop = plan.stops.keys().max().copied().filter(|_| behavior.checkpoints != Checkpoints::None);
         let questions = at.questions.into_iter().filter(|_| is_visible).map(|length| (length, ROLE_TOKENS));
         for (length, lead) in questions.chain([(at.last_batch, OPENING_TOKENS)]) {
             let limit = last_stop.map_or(0, |stop| stop + lead);
@@ -159,12 +164,12 @@ impl Itinerary {
             }
         }
         if hides_states && !plan.stops.is_empty() {
-            let room = Room { batch: prompt.len() - at.last_batch, ..Room::default() };
+            let limits = CheckpointLimits { batch: prompt.len() - at.last_batch, ..CheckpointLimits::default() };
             let before = content.continued(prompt, reuse.most);
-            let wanted = Self::default().checkpoints(&before, reuse.most, room, traits);
+            let wanted = Self::default().checkpoints(&before, reuse.most, limits, behavior);
             // A checkpoint keeps the engine from making another soon after it. A stop at the lost one may bring it back, or else stores it.
             loop {
-                let made = plan.checkpoints(&before, reuse.most, room, traits);
+                let made = plan.checkpoints(&before, reuse.most, limits, behavior);
                 let is_lost = |at: &usize| !made.contains(at) && plan.stops.get(at) != Some(&true) && is_free(*at);
                 let Some(lost) = wanted.iter().copied().find(is_lost) else { break };
                 plan.stops.retain(|stop, is_saved| *is_saved || *stop != lost + OPENING_TOKENS);
@@ -175,10 +180,16 @@ impl Itinerary {
     }
 
     /// Returns where the hidden checkpoints are after the engine has computed a content from `cached` on, with these stops.
-    fn checkpoints(&self, content: &Content, mut cached: usize, room: Room, traits: &Traits) -> Vec<usize> {
+    fn checkpoints(
+        &self,
+        content: &Content,
+        mut cached: usize,
+        limits: CheckpointLimits,
+        behavior: &Behavior,
+    ) -> Vec<usize> {
         let mut content = content.clone();
         for stop in self.stops.keys().copied().chain([content.length()]) {
-            content.infer_request(cached, stop, room, traits);
+            content.infer_request(cached, stop, limits, behavior);
             cached = stop;
         }
         content.checkpoints.iter().map(|checkpoint| checkpoint.tokens).collect()

@@ -768,7 +768,8 @@ class Client:
 
     `deadline`: seconds for calls without a deadline. `liveness_timeout`: seconds without a sign of life after which the
     server counts as unreachable. `block_connections`: maximum number of concurrent lookups, gets and puts per namespace.
-    Over TCP, a large one takes several connections and threads, and the default grows with those (`KVKEEP_TCP_THREADS`).
+    Over TCP, a large one takes several connections and threads, and the limit grows with those (`KVKEEP_TCP_THREADS`)
+    unless you pass a number.
     `transport`: "socket" (Unix socket), "port" (TCP) or the fastest that works. Raises `Error` (`config`) if the
     configuration is wrong.
     """
@@ -784,7 +785,7 @@ class Client:
         deadline: Time = 10.0,
         liveness_timeout: Time = 0.1,
         connect_timeout: Time = 2.0,
-        block_connections: int = 16,
+        block_connections: int | None = 16,
         transport: Literal["fastest", "socket", "port"] = "fastest",
     ) -> Self: ...
     @property

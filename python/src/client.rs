@@ -14,17 +14,18 @@ use crate::logging::forward_warnings;
 use crate::namespace::Namespace;
 use crate::text::time;
 
-/// Configuration of a client. Each namespace has its own connections.
+/// Configuration of a client. Each namespace has its own connections. The flag says whether the caller has set their number.
 #[pyclass(frozen, subclass, module = "kvkeep")]
-pub(crate) struct Client(pub(crate) sdk::ClientConfig);
+pub(crate) struct Client(pub(crate) sdk::ClientConfig, bool);
 
 #[pymethods]
 impl Client {
     #[new]
     #[pyo3(signature = (
         endpoint = None, *, token = None, ca_file = None, name = None, instance = None, deadline = 10.0, liveness_timeout = 0.1,
-        connect_timeout = 2.0, block_connections = 16, transport = "fastest",
-    ))]
+        connect_timeout = 2.0, block_connections = None, transport = "fastest",
+    ), text_signature = "(endpoint=None, *, token=None, ca_file=None, name=None, instance=None, deadline=10.0, liveness_timeout=0.1, \
+        connect_timeout=2.0, block_connections=16, transport='fastest')")]
     fn new(
         endpoint: Option<String>,
         token: Option<String>,
@@ -34,7 +35,7 @@ impl Client {
         #[pyo3(from_py_with = time)] deadline: f64,
         #[pyo3(from_py_with = time)] liveness_timeout: f64,
         #[pyo3(from_py_with = time)] connect_timeout: f64,
-        block_connections: usize,
+        block_connections: Option<usize>,
         transport: &str,
     ) -> PyResult<Self> {
         let defaults = sdk::ClientConfig::from_env();
@@ -50,7 +51,7 @@ impl Client {
             deadline: seconds(deadline)?,
             liveness_timeout: seconds(liveness_timeout)?,
             connect_timeout: seconds(connect_timeout)?,
-            block_connections,
+            block_connections: block_connections.unwrap_or(defaults.block_connections),
             transport: match transport {
                 "fastest" => sdk::TransportPreference::Fastest,
                 "socket" => sdk::TransportPreference::Only(Transport::Socket),
@@ -60,7 +61,7 @@ impl Client {
             ..defaults
         };
         config.check().map_err(|e| raise(&e))?;
-        Ok(Self(config))
+        Ok(Self(config, block_connections.is_some()))
     }
 
     #[getter]
@@ -101,7 +102,7 @@ impl Client {
                 ));
             }
         };
-        Namespace::open(EngineConfig { queues, max_in_flight, ..config }, layout)
+        Namespace::open(EngineConfig { queues, max_in_flight, ..config }, layout, self.1)
     }
 
     #[pyo3(signature = (*, timeout = 10.0))]

@@ -47,8 +47,9 @@ pub(crate) struct Namespace {
 }
 
 impl Namespace {
-    pub(crate) fn open(config: EngineConfig, layout: Py<KvLayout>) -> PyResult<Self> {
-        let engine = Engine::open(config).map_err(|e| raise(&e))?;
+    pub(crate) fn open(config: EngineConfig, layout: Py<KvLayout>, has_fixed_connections: bool) -> PyResult<Self> {
+        let open = if has_fixed_connections { Engine::open_with_fixed_connections } else { Engine::open };
+        let engine = open(config).map_err(|e| raise(&e))?;
         let slot = Arc::new(Mutex::new(Some(Arc::new(engine))));
         let mut all = lock(&ALL);
         all.retain(|slot| slot.strong_count() > 0);

@@ -84,6 +84,7 @@ impl Api {
                 ("loans_in_any_file", true),
                 (kvkeep_memory::values::FEATURE, true),
                 (kvkeep_wire::session_kind::PERSISTENT_FEATURE, true),
+                ("plain_blocks", self.config.listen.plain_blocks && self.config.listen.tls_cert.is_some()),
                 ("archive", self.archive.is_some()),
                 ("encryption", self.namespaces.keys.is_some()),
             ]

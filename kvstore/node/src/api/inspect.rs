@@ -156,6 +156,8 @@ impl InspectApi {
             server_epoch: self.epoch,
             stats: Some(self.stats(call, v1::StatsRequest::default()).await?),
             traffic: self.telemetry.models().into_iter().map(traffic_to_proto).collect(),
+            has_tls: Some(self.config.listen.tls_cert.is_some()),
+            plain_blocks: self.config.listen.plain_blocks,
             transports: self.cluster.as_ref().map(|cluster| cluster.remote.links.transports()),
             ..Default::default()
         })

@@ -209,6 +209,9 @@ pub(crate) fn close_when_silent(tcp: &TcpStream) -> io::Result<()> {
     Ok(rustix::net::sockopt::set_tcp_user_timeout(tcp, ms)?)
 }
 
+const WRONG_PORT: &str =
+    "the answer is not that of a node: use the port of listen.nodes (--nodes-listen), not the one for clients";
+
 fn no_connection(address: &str, cause: &io::Error) -> Error {
     let tls = cause.get_ref().and_then(|error| error.downcast_ref());
     if let Some(rustls::Error::InvalidCertificate(problem)) = tls {
@@ -217,10 +220,10 @@ fn no_connection(address: &str, cause: &io::Error) -> Error {
             .with("address", address)
             .with("cause", format!("its certificate is not valid: {problem}"));
     }
-    if cause.kind() == io::ErrorKind::InvalidData && tls.is_none() {
-        let message =
-            "the answer is not that of a node: use the port of listen.nodes (--nodes-listen), not the one for clients";
-        return Error::new(ErrorKind::Unavailable, message).with("address", address).with("cause", cause);
+    // The port for gRPC refuses a handshake that asks for plain blocks.
+    let is_grpc = matches!(tls, Some(rustls::Error::AlertReceived(rustls::AlertDescription::NoApplicationProtocol)));
+    if is_grpc || (cause.kind() == io::ErrorKind::InvalidData && tls.is_none()) {
+        return Error::new(ErrorKind::Unavailable, WRONG_PORT).with("address", address).with("cause", cause);
     }
     Error::new(ErrorKind::Unavailable, "another node does not answer").with("address", address).with("cause", cause)
 }
@@ -231,6 +234,9 @@ pub(super) fn failed(address: &str, error: CallError) -> Error {
         CallError::Lost(error) => no_connection(address, &error),
         CallError::Refused(detail) => {
             let kind = kvkeep_wire::convert::error_kind_from_word(&detail.kind).unwrap_or(ErrorKind::Unavailable);
+            if detail.message == kvkeep_wire::convert::hello_required().message {
+                return Error::new(kind, WRONG_PORT).with("address", address);
+            }
             Error::new(kind, "another node has refused the request")
                 .with("address", address)
                 .with("cause", detail.message)

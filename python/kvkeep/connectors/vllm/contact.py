@@ -44,7 +44,7 @@ def bind(
         instance=instance_of(engine_id),
         liveness_timeout=_LIVENESS_TIMEOUT[role],
         # Loads get half of them, one for each piece in flight.
-        block_connections=64 if may_have_fast_link() else 16,
+        block_connections=64 if may_have_fast_link() else None,
     )
     return Binding(
         client,

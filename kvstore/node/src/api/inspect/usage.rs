@@ -23,6 +23,7 @@ pub(crate) fn usage_of(status: &v1::StatusReply) -> v1::NodeUsage {
         version: status.version.clone(),
         server_epoch: status.server_epoch,
         uptime_ms: status.uptime_ms,
+        plain_blocks: status.plain_blocks,
         dram_used_bytes,
         dram_capacity_bytes,
         nvme_used_bytes,

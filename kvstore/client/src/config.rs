@@ -116,6 +116,7 @@ pub struct ClientConfig {
     pub liveness_timeout: Duration,
     /// Maximum number of block connections, 1 to [`MAX_CONNECTIONS`]. A call uses one exclusively. Further calls wait.
     /// An [`Engine`](crate::Engine) exceeds the default, and no other value, if its threads for TCP need more.
+    /// [`Engine::open_with_fixed_connections`](crate::Engine::open_with_fixed_connections) prevents that.
     pub block_connections: usize,
 }
 

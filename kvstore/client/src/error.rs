@@ -239,6 +239,12 @@ impl Error {
             tonic::Code::InvalidArgument => {
                 (ErrorKind::Refused(CoreKind::InvalidArgument), "the server could not decode the call")
             }
+            _ if ["HTTP/2 was not negotiated", "NoApplicationProtocol"]
+                .iter()
+                .any(|s| status.message().contains(s)) =>
+            {
+                (ErrorKind::Unreachable, "this port does not serve gRPC: use that of --listen, 7070 by default")
+            }
             _ => (ErrorKind::Unreachable, "the server did not answer"),
         };
         let may_have_run = matches!(kind, ErrorKind::Late | ErrorKind::Unreachable) && !was_refused(&status);

@@ -39,6 +39,12 @@ impl TcpOptions {
         Ok(Self::of_client(config)?.with_threads(wanted, processors()))
     }
 
+    /// Undoes any growth beyond `connections`.
+    pub(crate) fn limited_to(self, connections: usize) -> Self {
+        let threads = self.threads.min(connections / CONNECTIONS_PER_THREAD).max(1);
+        Self { threads, connections, ..self }
+    }
+
     fn with_threads(mut self, wanted: Option<usize>, processors: usize) -> Self {
         if self.connections == DEFAULT_BLOCK_CONNECTIONS {
             let needed = CONNECTIONS_PER_THREAD * wanted.unwrap_or(processors / RANKS_PER_HOST);

@@ -76,13 +76,16 @@ impl Lifecycle {
     ///
     /// # Errors
     /// `config` if the configuration is invalid or this process has no free descriptors.
-    pub(super) fn new(config: &Arc<EngineConfig>, before: Option<&Self>) -> Result<Self> {
+    pub(super) fn new(config: &Arc<EngineConfig>, has_fixed_connections: bool, before: Option<&Self>) -> Result<Self> {
         let mut client = config.client.clone();
         client.on_unreachable = OnUnreachable::Misses;
         if before.is_some() {
             client.instance = process::fresh_instance();
         }
-        let options = TcpOptions::of_engine(&client)?;
+        let mut options = TcpOptions::of_engine(&client)?;
+        if has_fixed_connections {
+            options = options.limited_to(client.block_connections);
+        }
         let generation = before.map_or(0, |b| b.generation.wrapping_add(1));
         let queue = |index| Queue::new(generation, index, config.max_in_flight).map(Arc::new);
         let queues = (0..config.queues).map(queue).collect::<Result<_>>()?;

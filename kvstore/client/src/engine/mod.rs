@@ -107,6 +107,7 @@ pub const MAX_WAIT: Duration = Duration::from_secs(3600);
 pub struct Engine {
     config: Arc<EngineConfig>,
     state: PerProcess<Lifecycle>,
+    has_fixed_connections: bool,
 }
 
 impl Engine {
@@ -115,10 +116,22 @@ impl Engine {
     /// # Errors
     /// `config` if the configuration is invalid or this process has no free descriptors.
     pub fn open(config: EngineConfig) -> Result<Self> {
+        Self::create(config, false)
+    }
+
+    /// As [`Self::open`], but never exceeds [`block_connections`](crate::ClientConfig::block_connections), even if it equals the default.
+    ///
+    /// # Errors
+    /// As [`Self::open`].
+    pub fn open_with_fixed_connections(config: EngineConfig) -> Result<Self> {
+        Self::create(config, true)
+    }
+
+    fn create(config: EngineConfig, has_fixed_connections: bool) -> Result<Self> {
         config.validate()?;
         let config = Arc::new(config);
-        let state = PerProcess::of(Lifecycle::new(&config, None)?);
-        Ok(Self { config, state })
+        let state = PerProcess::of(Lifecycle::new(&config, has_fixed_connections, None)?);
+        Ok(Self { config, state, has_fixed_connections })
     }
 
     /// Returns the configuration.
@@ -145,7 +158,7 @@ impl Engine {
 
     /// Returns the state of this process. Creates a new one in a forked child.
     fn state(&self) -> Result<&Lifecycle> {
-        self.state.get_or_try(|parents| Lifecycle::new(&self.config, parents))
+        self.state.get_or_try(|parents| Lifecycle::new(&self.config, self.has_fixed_connections, parents))
     }
 
     fn within(&self, call: &Call) -> Duration {

@@ -1,10 +1,12 @@
 //! An open card.
 
 use std::fmt;
+use std::path::Path;
 use std::sync::Arc;
 
 use crate::device::{DRIVER, Device, Exposure, MemoryOwner};
 use crate::error::{Error, ErrorKind, Result};
+use crate::host::{CARDS_FOLDER, describe_cards};
 use crate::memory::Registration;
 use crate::pair::QueuePair;
 use crate::port::{CardOptions, PortInfo};
@@ -21,8 +23,10 @@ impl Card {
     pub fn open(options: &CardOptions) -> Result<Self> {
         options.validate()?;
         let Some(open) = DRIVER.get() else {
-            let remedy = "Install a package of `make dist`, or build it with `make build RDMA=1`";
-            return Err(Error::new(ErrorKind::NotBuilt, "this kvkeepd was built without RDMA", remedy));
+            let remedy = "Install a package of `make dist`, or build it with `make build RDMA=1`. To use TCP, remove \
+                `rdma.devices` (--rdma-devices)";
+            let cause = format!("this kvkeepd was built without RDMA, and {}", describe_cards(Path::new(CARDS_FOLDER)));
+            return Err(Error::new(ErrorKind::NotBuilt, cause, remedy));
         };
         Ok(Self::new(&options.name, open(options)?))
     }
@@ -53,7 +57,7 @@ impl Card {
         exposure: Exposure,
         owner: MemoryOwner,
     ) -> Result<Registration> {
-        // SAFETY: the caller's promise.
+        // SAFETY: the caller keeps the memory mapped and writable as long as `owner` exists.
         let region = unsafe { self.device.register(start, len, exposure, owner) }?;
         let start = start.expose_provenance();
         Ok(Registration {

@@ -13,6 +13,7 @@ pub mod device;
 mod endpoint;
 mod error;
 pub mod faulty;
+pub mod host;
 mod memory;
 mod pair;
 pub mod port;

@@ -2,8 +2,10 @@
 
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
+use std::path::Path;
 
 use crate::error::{Error, ErrorKind, Result};
+use crate::host::{CARDS_FOLDER, describe_cards};
 
 /// The payloads of a packet that RDMA knows, in bytes.
 pub const MTUS: [u32; 5] = [256, 512, 1024, 2048, 4096];
@@ -86,7 +88,11 @@ impl CardOptions {
             Ok(port @ 1..) if is_name => Ok((device, port)),
             _ => Err(Error::new(
                 ErrorKind::Invalid,
-                format!("{:?} is not the name of an RDMA device", self.name),
+                format!(
+                    "{:?} is not the name of an RDMA device, and {}",
+                    self.name,
+                    describe_cards(Path::new(CARDS_FOLDER))
+                ),
                 "Use a name such as mlx5_0, or mlx5_0:2 for its second port",
             )),
         }

@@ -29,7 +29,8 @@ pub fn open(options: &CardOptions) -> Result<Arc<dyn Device>> {
     let last = context.limits.phys_port_cnt;
     if port > last {
         let cause = format!("{name} has no port {port}: its last one is {last}");
-        return Err(Error::new(ErrorKind::NoDevice, cause, "Correct `rdma.devices`"));
+        let remedy = format!("Write {name}:{last} in `rdma.devices`, or name another card that `rdma link` lists");
+        return Err(Error::new(ErrorKind::NoDevice, cause, remedy));
     }
     let thread = CompletionThread::start(Arc::clone(&context)).map_err(|error| {
         let cause = format!("the thread for {name} cannot start: {error}");
@@ -92,7 +93,7 @@ impl Device for VerbsDevice {
         exposure: Exposure,
         owner: MemoryOwner,
     ) -> Result<Box<dyn DeviceRegion>> {
-        // SAFETY: the caller's promise.
+        // SAFETY: the caller keeps the memory mapped and writable as long as its owner exists.
         Ok(Box::new(unsafe { VerbsRegion::new(&self.context, start, len, exposure, owner) }?))
     }
 

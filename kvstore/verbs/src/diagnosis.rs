@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::{fs, io};
 
+use kvkeep_rdma::host::{CARDS_FOLDER, names_in, unknown_card};
 use kvkeep_rdma::{Error, ErrorKind};
 
 const CAP_IPC_LOCK: u32 = 14;
@@ -15,15 +16,10 @@ const USE_SYSTEM_LIBRARY: &str =
 
 /// Explains why libibverbs does not list a device.
 pub fn missing(name: &str) -> Error {
-    let known = names_in("/sys/class/infiniband");
-    let (cause, remedy) = if known.is_empty() {
-        (
-            format!("{name} does not exist: this host has no RDMA device"),
-            "Load the card's driver, or remove `rdma.devices`",
-        )
-    } else if !known.iter().any(|each| each == name) {
-        (format!("{name} does not exist: this host has {}", known.join(", ")), "Correct `rdma.devices`")
-    } else if !has_device_file(name) {
+    if let Some(error) = unknown_card(Path::new(CARDS_FOLDER), name) {
+        return error;
+    }
+    let (cause, remedy) = if !has_device_file(name) {
         (format!("{name} has no file in /dev/infiniband"), GRANT_ACCESS)
     } else {
         (format!("this kvkeepd has no provider for the driver of {name}"), USE_SYSTEM_LIBRARY)
@@ -84,15 +80,8 @@ fn word_after<'a>(text: &'a str, label: &str) -> Option<&'a str> {
 }
 
 fn has_device_file(name: &str) -> bool {
-    names_in("/dev/infiniband").iter().any(|file| {
+    names_in(Path::new("/dev/infiniband")).iter().any(|file| {
         let owner = fs::read_to_string(Path::new("/sys/class/infiniband_verbs").join(file).join("ibdev"));
         owner.is_ok_and(|owner| owner.trim() == name)
     })
-}
-
-fn names_in(folder: &str) -> Vec<String> {
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
-    let mut names: Vec<_> = entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
-    names.sort();
-    names
 }

@@ -84,3 +84,16 @@ fn an_endpoint_round_trips_and_may_grow_but_not_shrink() {
         assert!(PairEndpoint::from_bytes(&PairEndpoint { number: 1 << 24, ..endpoint }.to_bytes()).is_err());
     }
 }
+
+#[test]
+fn an_unknown_name_is_answered_with_the_cards_of_the_host() {
+    use kvkeep_rdma::host::unknown_card;
+
+    let folder = std::path::Path::new(env!("CARGO_TARGET_TMPDIR")).join("rdma-cards");
+    std::fs::create_dir_all(folder.join("mlx5_0/device/net/eth2")).unwrap();
+    std::fs::create_dir_all(folder.join("rxe0")).unwrap();
+    assert_eq!(unknown_card(&folder, "rxe0"), None);
+    let error = unknown_card(&folder, "eth2").unwrap();
+    assert_eq!(error.cause, "there is no RDMA card called eth2: this host has mlx5_0 (interface eth2), rxe0");
+    assert!(unknown_card(&folder.join("absent"), "rxe0").unwrap().remedy.contains("driver"));
+}

@@ -5,7 +5,6 @@ pub(crate) mod address;
 mod checks;
 pub(crate) mod cluster_secret;
 pub(crate) mod data_folder;
-pub(crate) mod doubts;
 pub(crate) mod file;
 pub mod limits;
 pub(crate) mod machine;
@@ -13,6 +12,7 @@ mod rdma;
 pub(crate) mod shutdown;
 pub(crate) mod telemetry;
 pub(crate) mod values;
+pub(crate) mod warnings;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

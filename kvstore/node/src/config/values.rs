@@ -17,6 +17,9 @@ pub(super) fn number(name: &str, text: &str) -> Result<u64, String> {
     let text = text.trim();
     let without = |ends: &[&str]| ends.iter().find_map(|end| text.strip_suffix(end)).unwrap_or(text);
     match name {
+        "nvme.bytes" if is_off(text) => {
+            Err(format!("`{text}` is not a size; on a host without disks, set nvme.off = true instead"))
+        }
         _ if name.ends_with("bytes_per_s") => bytes_per_second(name, text),
         _ if name.ends_with("bytes_per_day") => bytes(without(&["/day", "/d", "per day"])),
         _ if counts_bytes(name) => bytes(text),
@@ -25,6 +28,11 @@ pub(super) fn number(name: &str, text: &str) -> Result<u64, String> {
         _ if name.ends_with("_percent") => whole_number(without(&["%"])),
         _ => whole_number(text),
     }
+}
+
+/// Whether a word in the place of a size means that there is no such tier. 0 does not, because it selects the default size.
+pub(crate) fn is_off(text: &str) -> bool {
+    ["off", "none", "no", "false"].iter().any(|word| text.eq_ignore_ascii_case(word))
 }
 
 fn bytes(text: &str) -> Result<u64, String> {

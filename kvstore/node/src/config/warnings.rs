@@ -1,4 +1,5 @@
-//! Values that are valid but probably not meant. They get a warning and keep their meaning, because earlier releases start with them.
+//! Some values are valid but probably a mistake, such as a size without a unit. Refusing them could keep a server from starting
+//! after an upgrade, so they keep their meaning and get a warning.
 
 use kvkeep_core::{Error, ErrorKind};
 
@@ -7,15 +8,15 @@ use super::{Config, values};
 use crate::size::ByteSize;
 
 /// Returns a warning for each such value, wherever it was set. The configuration must not be resolved yet.
-pub(crate) fn doubts(config: &Config) -> Vec<Error> {
-    let doubts = flatten(config).into_iter().filter_map(|(name, value)| {
-        let message = doubt(&name, value.as_str()?)?;
+pub(crate) fn warnings(config: &Config) -> Vec<Error> {
+    let found = flatten(config).into_iter().filter_map(|(name, value)| {
+        let message = likely_mistake(&name, value.as_str()?)?;
         Some(Error::new(ErrorKind::Config, message).with("setting", name))
     });
-    doubts.collect()
+    found.collect()
 }
 
-fn doubt(name: &str, text: &str) -> Option<&'static str> {
+fn likely_mistake(name: &str, text: &str) -> Option<&'static str> {
     if values::counts_bytes(name) {
         let least = if name == "limits.max_part_bytes" { 1 << 10 } else { 64 << 10 };
         let is_tiny = text.parse().is_ok_and(|ByteSize(bytes)| (1..least).contains(&bytes));
@@ -41,7 +42,7 @@ mod tests {
 
     #[test]
     fn variables_and_escapes_in_a_path_get_a_warning() {
-        let said = |path| doubts(&Config::from_toml(&format!("data_dir = \"{path}\"")).unwrap());
+        let said = |path| warnings(&Config::from_toml(&format!("data_dir = \"{path}\"")).unwrap());
         for (path, cause) in [
             ("$HOME/kv", "variables"),
             ("/srv/kv-${USER}", "variables"),

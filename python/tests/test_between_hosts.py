@@ -33,16 +33,30 @@ def test_status_and_doctor_explain_why_a_node_uses_tcp():
         plain = cluster.add(None)
         assert [(check["name"], check["level"]) for check in rdma_checks(plain)] == [("RDMA", "ok")]
         assert "from nodes 0 B over TCP" in status_text(plain)
+        assert "blocks travel unencrypted, because the server has no TLS" in status_text(plain)
 
         cluster.settings["rdma.devices"] = ["absent0"]
         node = cluster.add(plain)
         problem = eventually(lambda: node.ctl("status")["transports"]["devices"][0]["problem"], 30)
         found = f"absent0: {problem['problem']}"
         advice = problem["next_step"]
-        assert advice
+        assert "this host has" in found
+        assert "--rdma-devices" in advice
         assert rdma_checks(node) == [{"name": "RDMA card", "level": "warn", "found": found, "advice": advice}]
         assert f"rdma: {found}; {advice}" in node.ctl("status")["warnings"]
         assert "from nodes 0 B over RDMA, 0 B over TCP RDMA 0 of 1 card ready" in status_text(node)
+
+
+def test_off_as_the_disk_space_runs_a_node_without_disks():
+    with Cluster({}) as cluster:
+        node = cluster.new_node(None)
+        node.flags += ["--nvme-bytes", "off"]
+        cluster.nodes.append(node.start_or_close())
+        assert [tier["tier"] for tier in node.ctl("status")["tiers"]] == ["dram"]
+
+        cluster.settings["nvme.bytes"] = "off"
+        with pytest.raises(StartError, match=r"set nvme\.off = true"):
+            cluster.add(node)
 
 
 def test_nodes_verify_a_shared_name_instead_of_their_addresses():

@@ -1,6 +1,8 @@
 """What an observer of the network sees when blocks bypass TLS. All ports of all nodes are behind recording proxies."""
 
+import json
 import struct
+import subprocess
 import uuid
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
@@ -8,7 +10,7 @@ from pathlib import Path
 import kvkeep
 import pytest
 from conftest import BLOCK, TOKENS, blocks, prefix
-from testbed import eventually, own_host
+from testbed import clean_environment, eventually, own_host, program
 from testbed.cluster import Cluster
 from testbed.proxy import RecordingProxy
 
@@ -59,6 +61,12 @@ class Network:
         ns = client.namespace(name, layout, "weights")
         assert ns.ready(30), ns.describe()["text"]
         return ns
+
+    def ctl(self, address, *words, **variables):
+        """Runs a command over TCP, with a token that is no admin's."""
+        command = [program("kvkeepctl"), "--endpoint", f"{self.scheme}://{address}", *words]
+        variables |= {"KVKEEP_TOKEN": TOKEN, "KVKEEP_CA": self.cluster.settings.get("cluster.ca_file", "")}
+        return subprocess.run(command, env=clean_environment() | variables, capture_output=True, text=True, check=False)
 
     def count(self, side, needle):
         return sum(proxy.count(needle) for proxy in self.proxies[side])
@@ -151,3 +159,60 @@ def test_a_node_that_does_not_ask_keeps_tls():
     with network_of(["--plain-blocks"], []) as network:
         assert network.carry(0, 1) == {"put"}
         assert network.carry(1, 0) == {"get"}
+
+
+def findings(report):
+    return [f"{check['level']}: {check['found']}" for check in report["checks"] if check["name"] == "plain blocks"]
+
+
+def test_status_counts_the_unencrypted_bytes(network):
+    node = network.cluster.nodes[0]
+    network.carry(0, 1)
+    eventually(lambda: node.ctl("status")["blocks_over_tcp"]["plain_sent_bytes"] >= 2 * BLOCK)
+    assert node.ctl("status")["blocks_over_tcp"]["summary"].startswith("unencrypted for clients and nodes")
+    assert findings(node.ctl("doctor", check=False)) == []
+
+
+def test_status_and_doctor_name_the_node_that_lacks_the_option():
+    with network_of(["--plain-blocks"], []) as network:
+        first, second = network.cluster.nodes
+        expected = f"({second.name}) stay encrypted"
+        eventually(lambda: any(expected in warning for warning in first.ctl("status")["warnings"]))
+        [found] = findings(first.ctl("doctor", check=False))
+        assert expected in found
+        assert second.ctl("status")["blocks_over_tcp"]["summary"] == "encrypted with TLS"
+
+
+def test_status_warns_of_the_option_without_tls():
+    with network_of(["--plain-blocks"], has_tls=False) as network:
+        assert "no effect without TLS" in " ".join(network.cluster.nodes[0].ctl("status")["warnings"])
+
+
+@pytest.mark.parametrize(
+    ("flags", "variable", "expected"),
+    [
+        (["--plain-blocks"], "true", "ok: on at both ends"),
+        (["--plain-blocks"], "false", "warn: on only at the server"),
+        ([], "true", "warn: KVKEEP_PLAIN_BLOCKS has no effect"),
+    ],
+)
+def test_doctor_compares_a_remote_client_with_its_server(flags, variable, expected):
+    with network_of(["--unix-socket", "off", *flags]) as network:
+        done = network.ctl(network.endpoints[0], "--json", "doctor", KVKEEP_PLAIN_BLOCKS=variable)
+        [found] = findings(json.loads(done.stdout))
+        assert found.startswith(expected)
+
+
+@pytest.mark.parametrize(("flags", "has_tls"), [(["--plain-blocks"], True), ([], True), ([], False)])
+def test_a_command_at_the_port_for_blocks_or_nodes_names_the_right_one(flags, has_tls):
+    with network_of(flags, has_tls=has_tls) as network:
+        for address in (network.proxies["clients"][1].address, network.cluster.nodes[0].peer_address):
+            assert "use the port of --listen" in network.ctl(address, "status").stderr
+
+
+@pytest.mark.parametrize("port", [0, 1], ids=["grpc", "blocks"])
+def test_a_node_that_joins_at_a_port_for_clients_names_the_right_one(network, port):
+    with closing(network.cluster.new_node(None)) as node:
+        node.flags += ["--plain-blocks", "--listen", "off", "--node-address", node.peer_address]
+        node.start("--join", network.proxies["clients"][port].address, wait=False)
+        eventually(lambda: "use the port of listen.nodes" in node.log_file.read_text(), 30)

@@ -72,6 +72,21 @@ def test_a_local_client_or_one_connection_needs_no_thread(server, options):
         assert not tcp_threads() - before
 
 
+@pytest.mark.parametrize(("options", "threads"), [({}, 12), ({"block_connections": 16}, 8)])
+def test_only_unset_connections_grow_with_the_threads(own, monkeypatch, options, threads):
+    monkeypatch.setenv("KVKEEP_TCP_THREADS", "12")
+    before = tcp_threads()
+    with remote(own, liveness_timeout=60, **options) as ns:
+        keys, _ = round_trip(ns)
+        own.pause()
+        for _ in range(4):
+            ns.submit_get(keys, empty())
+        eventually(lambda: len(tcp_threads() - before) >= threads)
+        own.resume()
+        assert all(done.get_result.all_hit for done in collect(ns, 0, 4))
+        assert len(tcp_threads() - before) == threads
+
+
 def test_each_result_belongs_to_its_block(server):
     stored = sorted(random.Random(seed_or(1)).sample(range(COUNT), COUNT // 2))
     keys = prefix(COUNT)

@@ -19,6 +19,7 @@ use crate::common_args::Connection;
 use crate::failure::{Failure, Outcome};
 use crate::kvkeepd;
 use crate::output::{Output, cell, own_name};
+use crate::plain_blocks::{self, BlockEncryption};
 use crate::server::{self, Server};
 
 const OWN_VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -106,7 +107,12 @@ async fn check_server(connection: &Connection, wait: Duration, out: Output) -> (
     let found = format!("{}: node {}, tenant {}", server.client.config().endpoint, hello.node, hello.tenant);
     let mut checks = vec![Check::new(NAME, Severity::Ok, found, ""), judge_version("server", &hello.server)];
     match Client::connect(server.client.config().clone()).await {
-        Ok(engine) => checks.extend(engine.route().map(|route| judge_route(&route))),
+        Ok(engine) => {
+            if let Some(route) = engine.route() {
+                checks.push(judge_route(&route));
+                checks.extend(plain_blocks::check_client(&server, route.transport));
+            }
+        }
         Err(e) => {
             let advice = "engines on this host run without the external cache";
             checks.push(Check::new("transport", Severity::Bad, e.to_string(), advice));
@@ -114,6 +120,7 @@ async fn check_server(connection: &Connection, wait: Duration, out: Output) -> (
     }
     match server.client.admin().status(&server.call).await {
         Ok(status) => {
+            checks.extend(BlockEncryption::of(&server, &status).await.iter().flat_map(BlockEncryption::checks));
             let warning = |w| Check::new("server", Severity::Warn, w, "see the log of the server");
             // The tests of the cards replace these warnings.
             checks.extend(status.warnings.into_iter().filter(|w| !w.starts_with("rdma: ")).map(warning));

@@ -44,7 +44,8 @@ impl Failure {
     /// Replaces the reason of a failed connection if the server has another protocol, or none listens.
     pub async fn explain_connection(self, endpoint: &str) -> Self {
         // The first call is the same in all versions, so the server is another program, or a port with another protocol.
-        if ["grpc=Unimplemented", "HTTP/2 was not negotiated"].iter().any(|text| self.message.contains(text)) {
+        let signs = ["grpc=Unimplemented", "HTTP/2 was not negotiated", "NoApplicationProtocol"];
+        if signs.iter().any(|text| self.message.contains(text)) {
             let message = format!("{endpoint} is not the gRPC port of kvkeepd");
             return Self::unreachable(message).advise(probe::GRPC_PORT);
         }

@@ -34,6 +34,7 @@ mod namespaces;
 mod node;
 mod output;
 mod overview;
+mod plain_blocks;
 mod probe;
 mod server;
 mod session_count;

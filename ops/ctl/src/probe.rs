@@ -56,8 +56,15 @@ pub async fn explain(endpoint: &str) -> Option<(String, String)> {
     }
     let protocol = match ask(host).await {
         // A server that is stopped or overloaded sends nothing.
-        Ok(reply) if reply.is_empty() => return None,
-        Ok(reply) => protocol(&reply),
+        Ok(None) => return None,
+        Ok(Some(reply)) if reply.is_empty() => {
+            let message = format!("{host} closes connections without an answer, as the port for other nodes does");
+            let advice = format!(
+                "{GRPC_PORT}. If this is that port, check that the server runs and is below listen.max_connections"
+            );
+            return Some((message, advice));
+        }
+        Ok(Some(reply)) => protocol(&reply),
         Err(e) => return Some(unreachable(host, &e)),
     };
     let wrong = |what: &str| format!("the port of {host} belongs to {what}");
@@ -105,8 +112,8 @@ fn unreachable(host: &str, error: &io::Error) -> (String, String) {
     }
 }
 
-/// Returns the first bytes of the reply to [`REQUEST`]. Empty: the server closed the connection, or sent nothing.
-async fn ask(host: &str) -> io::Result<Vec<u8>> {
+/// Returns the first bytes of the reply to [`REQUEST`]. Empty: the server closed the connection. `None`: it stayed silent.
+async fn ask(host: &str) -> io::Result<Option<Vec<u8>>> {
     let late = |_| io::Error::from(ErrorKind::TimedOut);
     let mut stream = tokio::time::timeout(WAIT, TcpStream::connect(host)).await.map_err(late)??;
     let mut reply = Vec::new();
@@ -116,8 +123,8 @@ async fn ask(host: &str) -> io::Result<Vec<u8>> {
         io::Result::Ok(())
     };
     // If the server fails after its first bytes, these are enough.
-    let _ = tokio::time::timeout(WAIT, read).await;
-    Ok(reply)
+    let has_ended = tokio::time::timeout(WAIT, read).await.is_ok();
+    Ok((has_ended || !reply.is_empty()).then_some(reply))
 }
 
 fn protocol(reply: &[u8]) -> Protocol {

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 
 use crate::failure::{Failure, Outcome};
 use crate::output::{cell, fields, millis, rows, table};
+use crate::plain_blocks::BlockEncryption;
 use crate::server::Server;
 use crate::units::{counted, percent};
 use crate::{cluster, show, transports};
@@ -36,6 +37,7 @@ pub async fn run(server: &Server) -> Outcome {
     let namespaces = server.namespaces().await?;
     let stats = s.stats.clone().unwrap_or_default();
     let benefit = benefit(&stats.counters, &s.traffic, &s.top_labels, &namespaces);
+    let encryption = BlockEncryption::of(server, &s).await;
     let mut status = fields!(s =>
         endpoint: server.client.config().endpoint,
         benefit: benefit,
@@ -59,6 +61,9 @@ pub async fn run(server: &Server) -> Outcome {
     if let Some(plan) = &s.plan {
         let quantities = show::list(&plan.quantities, |q| fields!(q => name, predicted, measured, differs));
         status["plan"] = json!({ "window_ms": plan.window_ms, "quantities": quantities });
+    }
+    if let Some(encryption) = encryption {
+        encryption.add_to(&mut status);
     }
     if let Some(found) = &s.transports {
         status["transports"] = transports::to_json(found);
@@ -196,6 +201,9 @@ fn text(status: &Value) -> String {
     }
 
     let mut lines = vec![vec!["server".to_owned(), server_line(status)]];
+    if let Some(summary) = status["blocks_over_tcp"]["summary"].as_str() {
+        lines.push(vec!["TCP".to_owned(), format!("blocks travel {summary}")]);
+    }
     lines.extend(status.get("transports").into_iter().flat_map(transports::lines));
     let warnings = status["warnings"].as_array().into_iter().flatten();
     lines.extend(warnings.map(|warning| vec!["warning".to_owned(), cell("warning", warning)]));
@@ -207,7 +215,8 @@ fn text(status: &Value) -> String {
         text += &format!("{}\n", plan_text(plan));
     }
 
-    let above = ["plan", "benefit", "next_step", "state", "warnings", "tiers", "transports", "uptime_ms"];
+    let above =
+        ["plan", "benefit", "next_step", "state", "warnings", "tiers", "transports", "blocks_over_tcp", "uptime_ms"];
     let details = status.as_object().into_iter().flatten().filter(|(name, _)| !above.contains(&name.as_str()));
     text + &crate::output::text(&details.map(|(name, value)| (name.clone(), value.clone())).collect())
 }

@@ -1,4 +1,4 @@
-//! [`ReservingCodec`].
+//! A codec for gRPC that avoids a second copy of the blocks in a message.
 
 use std::marker::PhantomData;
 

@@ -21,7 +21,9 @@ class Engines:
     """Starts engines that use the same name."""
 
     def __init__(self, server):
-        self.server, self.name, self._bound = server, uuid.uuid4().hex, []
+        self.server = server
+        self.name = uuid.uuid4().hex
+        self._bound = []
 
     def start(self, settings="plain", weights="v1", *, block=BLOCK, former=None, **more):
         identity = Identity(digest_of(settings), (Named(weights) if isinstance(weights, str) else weights,))
@@ -82,7 +84,8 @@ def test_other_settings_layouts_and_weights_each_keep_a_cache(engines):
 
 
 def test_names_and_weights_ids_are_those_of_release_0_3(engines):
-    configuration, weights = digest_of("plain"), [digest_of([name]) for name in ("v1", "v2", "v3")]
+    configuration = digest_of("plain")
+    weights = [digest_of([name]) for name in ("v1", "v2", "v3")]
     stem = f"{engines.name}@{digest_of([configuration, layout().fingerprint])[:12]}"
     names = [engines.namespace(weights=name).name for name in ("v1", "v2", "v3")]
     assert names == [engines.name, stem, f"{stem}-{weights[2][:12]}"]
@@ -98,7 +101,8 @@ def test_processes_that_start_at_once_agree(engines):
 
 def test_update_weights_retires_only_other_weights_of_the_same_configuration(engines, caplog, monkeypatch):
     monkeypatch.setattr(binding, "_CHECK_EVERY", 0.05)
-    old, canary = with_session(engines.namespace()), fill(engines.namespace(weights="v2"))
+    old = with_session(engines.namespace())
+    canary = fill(engines.namespace(weights="v2"))
     yarn = fill(engines.namespace("yarn"))
     new = engines.namespace(weights="v3", update_weights=True)
     assert [found(each) for each in (old, canary, yarn, new)] == [0, 0, 2, 0]
@@ -135,7 +139,8 @@ def test_engines_return_to_their_sessions_after_the_blocks_were_dropped(engines)
         subprocess.run(
             [ctl, "--endpoint", engines.server.endpoint, "namespace", "drop-blocks", "--yes", name], check=True
         )
-    yarn, plain = engines.namespace("yarn"), engines.namespace(former="samples")
+    yarn = engines.namespace("yarn")
+    plain = engines.namespace(former="samples")
     assert [plain.name, yarn.name] == names
     for namespace in (plain, yarn):
         assert (found(namespace), namespace.sessions.tokens("chat").ids) == (0, list(range(32)))

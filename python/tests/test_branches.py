@@ -93,7 +93,9 @@ def test_an_append_reports_its_copies_and_stays_a_tuple_of_three(ns):
 
 
 def test_a_side_request_keeps_the_conversation_and_the_next_turn_picks_it_up(own, tmp_path):
-    ns, chat, title = open_namespace(own), text(1, 900), text(2, 40)
+    ns = open_namespace(own)
+    chat = text(1, 900)
+    title = text(2, 40)
     say(ns, chat)
     branch = say(ns, title).branch
     assert stored(ns) == [title, chat] and ns.sessions.restore(branch).usable_blocks == 900 // TOKENS
@@ -130,7 +132,8 @@ def test_equal_token_ids_with_other_blocks_are_another_conversation(ns):
 
 
 def test_a_replacement_and_a_cached_session_keep_no_branch(ns):
-    first, second = text(1, 100), text(2, 50)
+    first = text(1, 100)
+    second = text(2, 50)
     say(ns, first)
     for replacement in (first[:70], second):
         assert say(ns, replacement, replace=True).branch is None and stored(ns) == [replacement]
@@ -140,10 +143,13 @@ def test_a_replacement_and_a_cached_session_keep_no_branch(ns):
 
 
 def test_side_requests_never_push_the_conversation_out(ns):
-    system, history, dropped = text(0, 20), [], []
+    system = text(0, 20)
+    history = []
+    dropped = []
     for turn in range(12):
         # The template drops the reasoning of earlier turns, which is longer than the whole conversation.
-        question, answer = text(f"q{turn}", 8), text(f"a{turn}", 8)
+        question = text(f"q{turn}", 8)
+        answer = text(f"a{turn}", 8)
         last = system + history + question + text(f"r{turn}", 400 if turn < 11 else 5) + answer
         dropped += say(ns, last).dropped
         history += question + answer
@@ -154,7 +160,8 @@ def test_side_requests_never_push_the_conversation_out(ns):
 
 
 def test_the_bound_drops_short_branches_and_spares_pinned_ones(ns):
-    chat, note = text(1, 500), text(2, 3)
+    chat = text(1, 500)
+    note = text(2, 3)
     say(ns, chat)
     say(ns, note)
     ns.sessions.pin(say(ns, text(3, 30)).branch)
@@ -168,14 +175,18 @@ def test_the_pin_stays_with_the_session_and_a_branch_has_its_attributes(ns):
     ns.sessions.open("bob", durability="durable", attributes={"user": "u1"}, priority=2)
     ns.sessions.pin("bob")
     say(ns, text(1, 50))
-    session, (branch,) = say(ns, text(2, 50)).session, ns.sessions.branches("bob")
+    session = say(ns, text(2, 50)).session
+    (branch,) = ns.sessions.branches("bob")
     assert (session.pinned, session.attributes, session.state) == ("dram", {"user": "u1"}, "open")
     assert (branch.pinned, branch.attributes, branch.state) == (None, {"user": "u1"}, "closed")
 
 
 @pytest.mark.parametrize("steps", [1, 2, 3])
 def test_a_client_that_crashes_between_two_steps_loses_nothing(ns, steps):
-    chat, title, s, branch = text(1, 100), text(2, 20), ns.sessions, branch_id("bob")
+    chat = text(1, 100)
+    title = text(2, 20)
+    s = ns.sessions
+    branch = branch_id("bob")
     say(ns, chat)
     for step in [lambda: s.fork("bob", branch), lambda: s.truncate("bob", 0), lambda: s.close(branch)][:steps]:
         step()
@@ -198,7 +209,8 @@ def test_a_turn_survives_a_truncation_whose_fork_came_before_it(ns):
 
 def test_engines_that_write_one_session_at_once_lose_nothing(server):
     def write(number, session):
-        ns, chat = engines[number], text(0, 20)
+        ns = engines[number]
+        chat = text(0, 20)
         for turn in range(4):
             chat = chat + text(f"{session} {number} {turn}", 12)
             eventually(lambda chat=chat: try_to_say(ns, chat, session))
@@ -231,7 +243,8 @@ def test_blocks_that_the_server_lacks_do_not_keep_the_token_ids_out(ns):
 
 @pytest.mark.parametrize("with_token_ids", [True, False])
 def test_a_session_of_whole_blocks_continues_or_is_kept(ns, with_token_ids):
-    ids, s = text(1, 75), ns.sessions
+    ids = text(1, 75)
+    s = ns.sessions
     for session in ("continued", "left"):
         s.open(session, durability="durable")
         s.append(session, put(ns, keys_of(ids[:32])), from_block=0, token_ids=ids[:32] if with_token_ids else [])
@@ -240,7 +253,9 @@ def test_a_session_of_whole_blocks_continues_or_is_kept(ns, with_token_ids):
 
 
 def test_new_weights_keep_the_token_ids_of_every_conversation(own):
-    ns, chat, title = open_namespace(own), text(1, 100), text(2, 20)
+    ns = open_namespace(own)
+    chat = text(1, 100)
+    title = text(2, 20)
     for session in ("continued", "left"):
         say(ns, chat[:70], session)
     assert ns.update_weights("new")
@@ -298,7 +313,8 @@ def test_the_archive_has_the_branches_and_deletes_them_with_their_session(monkey
     monkeypatch.setenv("KVKEEP_CONFIG", str(tmp_path / "kvkeep.toml"))
     server = Server()
     request.addfinalizer(server.close)
-    ns, chat = open_namespace(server), text(1, 70)
+    ns = open_namespace(server)
+    chat = text(1, 70)
     say(ns, chat, "ada")
     say(ns, chat + [1])
     branches = {"ada": say(ns, text(2, 5), "ada").branch, "bob": say(ns, text(2, 6)).branch}
@@ -344,7 +360,8 @@ def test_the_archive_keeps_a_conversation_that_moves_between_session_and_branch(
         eventually(has_settled)
 
     server = start_with(f'[archive]\nurl = "{tmp_path}/archive"\ndelay_ms = 1500\n', monkeypatch, tmp_path, request)
-    ns, chat = open_namespace(server), text(1, 900)
+    ns = open_namespace(server)
+    chat = text(1, 900)
     say(ns, chat)
     eventually(lambda: archived_tokens(server) == [900])
     branch = say(ns, text(2, 40)).branch
@@ -416,7 +433,8 @@ def test_an_import_over_a_live_session_keeps_its_properties(own, tmp_path):
 
 @pytest.mark.parametrize("has_archive", [False, True])
 def test_a_failed_import_deletes_only_what_it_has_created(own, monkeypatch, tmp_path, request, has_archive):
-    ns, chat = open_namespace(own), text(1, 100)
+    ns = open_namespace(own)
+    chat = text(1, 100)
     say(ns, chat)
     branch = say(ns, text(2, 64)).branch
     ns.sessions.pin("bob")
@@ -433,7 +451,8 @@ def test_a_failed_import_deletes_only_what_it_has_created(own, monkeypatch, tmp_
 
 
 def test_the_history_makes_a_session_whole_after_a_lost_disk(own):
-    ns, chat = open_namespace(own), text(1, 100)
+    ns = open_namespace(own)
+    chat = text(1, 100)
     say(ns, text(2, 20))
     say(ns, chat)
     own.kill()
@@ -448,7 +467,8 @@ def test_the_history_makes_a_session_whole_after_a_lost_disk(own):
 
 @pytest.mark.parametrize("is_put_again", [False, True])
 def test_a_save_heals_a_session_that_has_lost_a_block(own, is_put_again):
-    ns, chat = open_namespace(own), text(1, 100)
+    ns = open_namespace(own)
+    chat = text(1, 100)
     say(ns, chat[:70])
     keys = put(ns, keys_of(chat))
     ns.remove(keys[2:3])
@@ -460,7 +480,8 @@ def test_a_save_heals_a_session_that_has_lost_a_block(own, is_put_again):
 
 def test_a_save_succeeds_if_the_archive_keeps_a_branch_from_being_dropped(monkeypatch, tmp_path, request):
     server = start_with(f'[archive]\nurl = "{tmp_path}/archive"\ndelay_ms = 100\n', monkeypatch, tmp_path, request)
-    ns, short = open_namespace(server), text(1, 16)
+    ns = open_namespace(server)
+    short = text(1, 16)
     for ids in (short, *(text(side, 40) for side in range(2, 2 + MAX_BRANCHES))):
         say(ns, ids)
     eventually(lambda: archived_tokens(server) == [16] + [40] * MAX_BRANCHES)

@@ -134,7 +134,8 @@ def test_a_damaged_memory_of_digests_costs_only_time(settled, remembered, damage
 
 
 def test_the_memory_of_digests_is_bounded_and_forgets_the_oldest(settled, remembered):
-    recent, old = settled / "model-0.safetensors", remembered / "old"
+    recent = settled / "model-0.safetensors"
+    old = remembered / "old"
     first = digest(recent)
     old.touch()
     os.utime(old, (0, 0))
@@ -164,7 +165,8 @@ def test_files_that_change_after_they_were_listed_are_unknown(model):
 
 @pytest.mark.parametrize("how", ["written", "folder renamed", "link moved"])
 def test_files_that_change_while_the_engine_starts_are_unknown(model, tmp_path, how):
-    other, link = shutil.copytree(model, tmp_path / "other"), tmp_path / "current"
+    other = shutil.copytree(model, tmp_path / "other")
+    link = tmp_path / "current"
     link.symlink_to(model)
     started = tick()
     (model / "engine.log").write_text("other files do not matter")

@@ -38,10 +38,12 @@ def script(folder, command):
 
 
 def test_one_help_lists_all_commands_and_each_is_named_as_it_was_typed(tmp_path):
-    overview, path = run(*SCRIPT, "--help"), script(tmp_path, SCRIPT)
+    overview = run(*SCRIPT, "--help")
+    path = script(tmp_path, SCRIPT)
     assert overview == run(*NATIVE, "--help") and "\nGet started:\n  serve " in overview
     listed = r"(?m)^  ([a-z-]+)  +[A-Z]"
-    names, released = set(re.findall(listed, overview)), set(re.findall(listed, run(program("kvkeepctl"), "--help")))
+    names = set(re.findall(listed, overview))
+    released = set(re.findall(listed, run(program("kvkeepctl"), "--help")))
     assert names > released - {"help"} | {"serve", "chat", "server", "gateway", "agent", "plan", "bench"}
     for name in sorted(names):
         text = run(*NATIVE, "help", name, PATH=path)

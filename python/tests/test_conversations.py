@@ -15,7 +15,9 @@ from test_branches import MAX_BRANCHES, ctl, keys_of, open_namespace, put, store
 
 class Engine:
     def __init__(self, ns, max_save_seconds=60.0):
-        self.ns, self.counts, self.attempts = ns, Counter(), 0
+        self.ns = ns
+        self.counts = Counter()
+        self.attempts = 0
         self.queue = conversations.Conversations(
             self.namespace,
             lambda name: self.counts.update([name]),
@@ -41,7 +43,8 @@ def ns(server, request):
 
 def test_an_engine_that_stops_saves_its_waiting_requests_in_their_order(ns, caplog, monkeypatch):
     monkeypatch.setattr(conversations, "CLOSE_SECONDS", 120.0)
-    engine, chat = Engine(ns), text(0, 200)
+    engine = Engine(ns)
+    chat = text(0, 200)
     put(ns, keys_of(chat))
     engine.finish(chat)
     for side in range(1, 11):
@@ -84,7 +87,8 @@ def test_a_request_is_repeated_until_the_server_is_back(own, monkeypatch):
 
 
 def test_late_blocks_are_added_and_delay_no_other_session(ns):
-    engine, ids = Engine(ns), text(1, 40)
+    engine = Engine(ns)
+    ids = text(1, 40)
     for session in ("bob", "b", "c", "d", "e"):
         engine.finish(ids, session)
     engine.finish([1], "short")
@@ -159,7 +163,9 @@ def test_no_turn_is_lost_while_a_node_of_a_cluster_fails(monkeypatch, tmp_path, 
         request.addfinalizer(nodes[-1].close)
         monkeypatch.setenv("KVKEEP_JOIN", os.environ.get("KVKEEP_JOIN", address))
     eventually(lambda: all(node["session_log"] != "learner" for node in ctl(nodes[2], "node", "list")["nodes"]), 60)
-    ns, chat, title = open_namespace(nodes[2]), text(1, 100), text(2, 5)
+    ns = open_namespace(nodes[2])
+    chat = text(1, 100)
+    title = text(2, 5)
     put(ns, keys_of(chat))
     first = ns.sessions.save("bob", chat[:50], keys_of(chat[:50]), durability="durable").appended
     assert (first.copies, first.wanted_copies) == (2, 2)

@@ -168,7 +168,8 @@ def test_every_old_python_name_and_argument_exists(monkeypatch):
         if member:
             assert hasattr(found, member), name
             member = _deprecated.ATTRIBUTES.get(path, {}).get(member, member)
-            found, path = getattr(found, member), f"{path}.{member}"
+            found = getattr(found, member)
+            path = f"{path}.{member}"
         for argument in arguments:
             assert keywords.get(path, {}).get(argument, argument) in inspect.signature(found).parameters, name
     for renamed in _deprecated.CLASSES, _deprecated.OPTIONS, *_deprecated.ATTRIBUTES.values(), *keywords.values():

@@ -17,7 +17,9 @@ import pytest
 from conftest import collect, layout, prefix
 from testbed import Kvkeepd, eventually, free_port, program, sizes
 
-LAYERS, ROW, BLOCKS = 8, 32 << 10, 4
+LAYERS = 8
+ROW = 32 << 10
+BLOCKS = 4
 PART = LAYERS * ROW
 BYTES = BLOCKS * PART
 READER = "a-token-that-may-only-read"
@@ -77,7 +79,8 @@ class Engine:
         return [b"".join(rows[block::BLOCKS]) for block in range(BLOCKS)]
 
     def put_random(self, count: int = BLOCKS, **options: Any) -> tuple[list[bytes], list[bytes]]:
-        keys, parts = prefix(count), [os.urandom(PART) for _ in range(count)]
+        keys = prefix(count)
+        parts = [os.urandom(PART) for _ in range(count)]
         eventually(lambda: self.ns.put_from(keys, parts, **options).all_kept)
         return keys, parts
 
@@ -107,7 +110,8 @@ class Engine:
 
 
 def test_each_block_is_one_copy_from_or_to_the_arena(store: Store) -> None:
-    engine, before = Engine(store.endpoint).pinned(), strided_copies()
+    engine = Engine(store.endpoint).pinned()
+    before = strided_copies()
     engine.check_both_directions()
     assert (engine.gpu.direct_bytes, strided_copies() - before) == (2 * BYTES, 2 * BLOCKS)
     eventually(lambda: store.metric("dram_pinned_bytes") == store.metric("reservations") == 0)
@@ -115,7 +119,9 @@ def test_each_block_is_one_copy_from_or_to_the_arena(store: Store) -> None:
 
 def test_a_part_can_end_within_a_row_of_its_slice(store: Store) -> None:
     engine = Engine(store.endpoint).pinned()
-    (keys, (part,)), row, expected = engine.put_random(1), 50_000, bytearray(engine.memory.raw)
+    (keys, (part,)) = engine.put_random(1)
+    row = 50_000
+    expected = bytearray(engine.memory.raw)
     assert engine.ns.get_into(keys, [engine.region.slice(0, row, stride=2 * row, count=8)]).all_hit
     for at in range(0, PART, row):
         expected[2 * at : 2 * at + min(row, PART - at)] = part[at : at + row]
@@ -145,7 +151,8 @@ def test_layers_beyond_the_largest_pitch_take_no_strided_copy(
 ) -> None:
     monkeypatch.setenv("FAKE_CUDA_MAX_PITCH", str(BLOCKS * ROW - 1))
     monkeypatch.setenv("FAKE_CUDA_HOST_POINTER", host_pointer)
-    engine, before = Engine(store.endpoint).pinned(), strided_copies()
+    engine = Engine(store.endpoint).pinned()
+    before = strided_copies()
     engine.check_both_directions()
     assert (engine.gpu.direct_bytes, strided_copies()) == (2 * BYTES, before)
 
@@ -157,7 +164,8 @@ def test_distant_layers_pass_through_a_buffer_if_the_gpu_has_room(
     monkeypatch.setenv("FAKE_CUDA_MAX_PITCH", str(BLOCKS * ROW - 1))
     engine = Engine(store.endpoint).pinned()
     before = driver().fake_cuda_calls(b"cuLaunchKernel")
-    (keys, parts), slices = engine.put_random(3), engine.slices[:3][::-1]
+    (keys, parts) = engine.put_random(3)
+    slices = engine.slices[:3][::-1]
     if refused:
         driver().fake_cuda_fail(refused, ctypes.c_uint64(1), 2)
     assert engine.ns.get_into(keys, slices).all_hit
@@ -239,7 +247,8 @@ def test_a_load_that_outlives_its_server_is_a_miss(store: Store) -> None:
 def test_a_late_copy_of_a_save_overwrites_no_other_block(store: Store, end: str) -> None:
     if end == "expiry":
         store.configure("limits.reservation_ms = 500")
-    engine, other = Engine(store.endpoint).pinned(), Engine(store.endpoint)
+    engine = Engine(store.endpoint).pinned()
+    other = Engine(store.endpoint)
     before = driver().fake_cuda_to_host_bytes()
     with stalled():
         ticket = engine.submit("submit_put", prefix(BLOCKS))
@@ -279,7 +288,9 @@ def test_parts_that_are_stored_or_being_written_stay_on_the_gpu(store: Store, pa
     engine = Engine(store.endpoint, transport="port" if path == "tcp" else "fastest", direct_copies=path != "staged")
     if path == "direct":
         engine.pinned()
-    keys, parts, before = prefix(BLOCKS), engine.parts(), driver().fake_cuda_to_host_bytes()
+    keys = prefix(BLOCKS)
+    parts = engine.parts()
+    before = driver().fake_cuda_to_host_bytes()
     assert engine.ns.put_from(keys[1:2], parts[1:2], parent=keys[0], first_block=1).all_kept
     with stalled():
         engine.ns.submit_put(keys, engine.slices, call=kvkeep.Call(deadline=60))

@@ -8,7 +8,8 @@ from kvkeep.connectors import speed
 from kvkeep.connectors.loads import Loads
 from testbed import seeds
 
-DRAM, NVME = b"\2", b"\3"
+DRAM = b"\2"
+NVME = b"\3"
 BLOCK = 16
 COMPUTE = 0.001
 """Seconds for each block."""
@@ -16,7 +17,10 @@ COMPUTE = 0.001
 
 class Engine:
     def __init__(self, dram, nvme, step=0.005, may_split=True):
-        self.dram, self.nvme, self.step, self.now = dram, nvme, step, 0.0
+        self.dram = dram
+        self.nvme = nvme
+        self.step = step
+        self.now = 0.0
         self.loads = Loads(BLOCK, lambda first, end: (end - first) / BLOCK * COMPUTE, may_split)
 
     def moving(self, tiers):
@@ -62,11 +66,13 @@ def test_the_beginning_is_loaded_and_the_rest_on_a_slow_tier_is_computed(may_spl
 
 
 def test_a_slow_tier_is_noticed_and_a_short_trial_finds_its_recovery():
-    engine, hit = Engine(0, COMPUTE * 5), NVME * 1000
+    engine = Engine(0, COMPUTE * 5)
+    hit = NVME * 1000
     assert [engine.serve(hit) for _ in range(3)] == [1000, 1000, 0]
     engine.now += 31
     assert [engine.serve(hit) for _ in range(2)] == [50, 0]
-    engine.now, engine.nvme = engine.now + 31, COMPUTE / 2
+    engine.now = engine.now + 31
+    engine.nvme = COMPUTE / 2
     assert [engine.serve(hit) for _ in range(3)] == [50, 1000, 1000]
 
 
@@ -101,7 +107,8 @@ def test_a_load_is_cut_once_when_it_has_taken_twice_the_time_of_computing():
 
 
 def test_late_tokens_take_as_long_as_was_measured_near_their_position(monkeypatch):
-    now, measured = 1.0, speed.Speed()
+    now = 1.0
+    measured = speed.Speed()
     monkeypatch.setattr(speed.time, "monotonic", lambda: now)
     assert measured.seconds_between(0, 100) is None
     for position, seconds in ((3000, 0.03), (100_000, 0.12), (None, 9.0)):

@@ -5,7 +5,8 @@ from conftest import TOKENS, Server, collect, layout, prefix
 
 
 def test_a_prompt_of_a_million_tokens_is_found_at_once_and_in_a_queue(own: Server) -> None:
-    keys, call = prefix(1_000_000 // TOKENS), kvkeep.Call(deadline=120)
+    keys = prefix(1_000_000 // TOKENS)
+    call = kvkeep.Call(deadline=120)
     with own.namespace(layout(1024)) as ns:
         assert ns.put_from(keys, [bytes(1024)] * len(keys), keep=True, call=call).all_kept
         assert ns.lookup(keys, statuses=True, call=call).prefix_tokens == 1_000_000

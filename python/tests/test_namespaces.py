@@ -90,7 +90,10 @@ def test_a_name_is_completed_unless_it_is_ambiguous_or_unknown(own: Server) -> N
 def test_the_name_alone_gives_the_stored_layout_weights_blocks_and_sessions(server: Server) -> None:
     groups = [kvkeep.Group(16, 4096), kvkeep.Group(32, ("up_to", 99), rule=("window", 64), ranks=2)]
     stored = layout(groups=groups, hash_seed="7", tp=2, prefill_us_per_token=9)
-    keys, written, read, client = prefix(1), blocks(1, 4096), [bytearray(4096)], server.client(liveness_timeout=5)
+    keys = prefix(1)
+    written = blocks(1, 4096)
+    read = [bytearray(4096)]
+    client = server.client(liveness_timeout=5)
     with server.namespace(stored) as engine:
         assert engine.update_weights("second") and engine.put_from(keys, written).kept == 1
         engine.sessions.open("bob")
@@ -105,7 +108,8 @@ def test_the_name_alone_gives_the_stored_layout_weights_blocks_and_sessions(serv
 
 
 def test_stale_weights_name_the_current_ones(server: Server) -> None:
-    client, name = server.client(liveness_timeout=5), uuid.uuid4().hex
+    client = server.client(liveness_timeout=5)
+    name = uuid.uuid4().hex
     with client.namespace(name, layout(), "first") as first, client.namespace(name, layout(), "second") as second:
         assert first.ready(30)
         with pytest.raises(kvkeep.Error) as stale:
@@ -114,7 +118,8 @@ def test_stale_weights_name_the_current_ones(server: Server) -> None:
 
 
 def test_an_engine_that_does_not_wait_for_the_server_logs_its_rejection_once(server: Server, caplog) -> None:
-    client, name = server.client(liveness_timeout=5), uuid.uuid4().hex
+    client = server.client(liveness_timeout=5)
+    name = uuid.uuid4().hex
     with client.namespace(name, layout(), "first") as first, client.namespace(name, layout(), "second") as second:
         assert first.ready(30)
         assert [second.lookup([b"key"], call=kvkeep.Call(deadline=30)).prefix_blocks for _ in range(3)] == [0, 0, 0]

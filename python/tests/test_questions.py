@@ -33,7 +33,9 @@ def question(server, command):
 @pytest.fixture
 def start(tmp_path):
     """Starts empty servers with the same master key, and with the same archive if they get settings for it."""
-    key, tokens, config = tmp_path / "key", tmp_path / "tokens", tmp_path / "kvkeep.toml"
+    key = tmp_path / "key"
+    tokens = tmp_path / "tokens"
+    config = tmp_path / "kvkeep.toml"
     key.touch(0o600)
     key.write_text("1" * 64)
     tokens.touch(0o600)

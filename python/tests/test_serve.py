@@ -183,7 +183,8 @@ def test_models_for_which_vllm_refuses_the_connector_start_without_it(serve, tmp
 
 
 def test_expandable_segments_are_turned_off_only_where_vllm_refuses_them(serve, tmp_path):
-    flags, given = ["model", "--endpoint", f"unix:{tmp_path}/none"], "max_split_size_mb:64,expandable_segments:True"
+    flags = ["model", "--endpoint", f"unix:{tmp_path}/none"]
+    given = "max_split_size_mb:64,expandable_segments:True"
     done = serve(*flags, PYTORCH_CUDA_ALLOC_CONF=given)
     assert started(done)["allocator"] == "max_split_size_mb:64,expandable_segments:False"
     assert "transfer" in started(done) and "so it is off" in done.stdout

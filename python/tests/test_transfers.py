@@ -8,13 +8,15 @@ import pytest
 from conftest import blocks, layout, prefix
 from testbed import eventually
 
-PART, PARTS = 4 << 20, 40
+PART = 4 << 20
+PARTS = 40
 """Two and a half pieces."""
 
 
 @pytest.mark.parametrize("is_shared", [True, False])
 def test_each_part_of_a_long_transfer_has_its_own_bytes_and_result(own, is_shared):
-    keys, noise = prefix(PARTS), random.Random(1).randbytes(PART + PARTS)
+    keys = prefix(PARTS)
+    noise = random.Random(1).randbytes(PART + PARTS)
     memory = memoryview(kvkeep.Region(PARTS * PART) if is_shared else bytearray(PARTS * PART))
     buffers = [memory[n * PART : (n + 1) * PART] for n in range(PARTS)]
     for n, buffer in enumerate(buffers):

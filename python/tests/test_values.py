@@ -8,7 +8,8 @@ import pytest
 from conftest import layout, prefix
 from test_gpu_direct import BLOCKS, BYTES, PART, ROW, Engine
 
-NAN, LARGEST = struct.pack("<H", 0xFFC0), struct.pack("<H", 0x7F7F)
+NAN = struct.pack("<H", 0xFFC0)
+LARGEST = struct.pack("<H", 0x7F7F)
 """In bfloat16."""
 
 

@@ -1,4 +1,5 @@
-//! A TLS connection on which the sender can let the payload of a frame bypass TLS.
+//! Encrypting blocks costs more processor time than sending them. On a trusted network, the sender can therefore let the payload
+//! of a frame bypass TLS, while the rest of the connection stays encrypted.
 //!
 //! ```text
 //! | TLS records: lengths and envelope | zeroes | 1 | payload | TLS records: the next frame ...

@@ -12,7 +12,7 @@ pub const PERSISTENT_ATTRIBUTE: &str = "kvkeep.persistent";
 /// The feature of a server that has persistent sessions.
 pub const PERSISTENT_FEATURE: &str = "persistent_sessions";
 
-/// What a session promises for its blocks. Its token ids are always durable.
+/// What a session guarantees for its blocks. Its token ids are always durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum SessionKind {

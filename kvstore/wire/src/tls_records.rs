@@ -1,4 +1,5 @@
-//! The socket below TLS. If plain payloads can arrive between the records, it keeps TLS from reading beyond the end of a record.
+//! A TLS library reads ahead, and would mistake an unencrypted payload for a damaged record. On connections that carry such
+//! payloads, this socket ends each of the library's reads at the end of a record.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;

@@ -23,7 +23,7 @@ pub fn label(session: &ArchivedSessionInfo) -> String {
     format!("{}/{}", session.tenant, session.namespace)
 }
 
-/// See the module.
+/// One run of a command over the archive's listing, page by page.
 pub struct ArchivePass<'a> {
     pub server: &'a Server,
     /// Only the sessions with this id.

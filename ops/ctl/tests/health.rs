@@ -1,4 +1,4 @@
-//! `status`, `cluster status` and `fsck` do not say OK while a promise about sessions is broken, and their advice works.
+//! `status`, `cluster status` and `fsck` do not say OK while sessions are at risk, and their advice works.
 
 #![expect(clippy::unwrap_used, reason = "all code here is a test, where an unwrap is an assertion")]
 

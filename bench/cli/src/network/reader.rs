@@ -56,7 +56,7 @@ impl PrefixLoader {
     }
 }
 
-/// See the module.
+/// The node on this host, whose gets from the other host are measured.
 pub struct ReadingNode {
     node: Node,
     holder: HoldingNode,

@@ -1,4 +1,5 @@
-//! The cards of this node, with which every file of the arena is registered.
+//! An RDMA card can access only memory that is registered with it, while the files of the DRAM tier come and go. This module
+//! opens the node's cards, and keeps every file registered with each of them.
 
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};

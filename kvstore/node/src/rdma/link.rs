@@ -1,4 +1,5 @@
-//! A link is a tested queue pair through which this node reads from one card of another. All tenants and calls share it.
+//! Connecting and testing two cards takes too long to do it for each get. All tenants and calls therefore share a link: an RDMA
+//! connection (queue pair) through which this node reads from one card of another.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! The holder's side of a get: it names its slots instead of sending their bytes.
+//! With RDMA, a node answers a get with the addresses of its slots, and does not notice when the other node reads them. A loan
+//! keeps those slots from being reused in the meantime.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! The test reads that a queue pair must pass before it carries parts.
+//! Two cards can be connected although the network between them drops all packets, or only the large ones. Test reads detect this
+//! before the connection carries any blocks.
 
 use std::time::Duration;
 

@@ -63,7 +63,7 @@ pub struct ForkOrigin {
 }
 
 impl SessionInfo {
-    /// What the session promises for its blocks.
+    /// What the session guarantees for its blocks.
     pub fn kind(&self) -> SessionKind {
         SessionKind::of(self.durability, &self.attributes)
     }

@@ -1,4 +1,5 @@
-//! [`SavePort`].
+//! The SDK and the server save conversations with the same code, but reach sessions in different ways. [`SavePort`] hides the
+//! difference.
 
 use kvkeep_core::{Error, ErrorKind};
 

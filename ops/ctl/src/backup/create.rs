@@ -1,4 +1,4 @@
-//! `backup create`
+//! `backup create`, which copies the sessions of a running cluster into a folder.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::io::Write as _;

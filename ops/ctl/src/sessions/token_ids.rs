@@ -1,4 +1,4 @@
-//! `session tokens`.
+//! `session tokens`, which prints the token ids that a session stores.
 
 use kvkeep_client::sessions::ContentPart;
 use kvkeep_client::{SessionInfo, Sessions};

@@ -333,7 +333,7 @@ impl Config {
             && !self.nvme.off
             && self.data_dir.join("nvme").is_dir()
             && let Ok(_lock) = data_folder::lock(&self.data_dir)
-            && let Ok(needed) = kvkeep_store::stored_data::needed_dram_bytes(&self.data_dir)
+            && let Ok(needed) = kvkeep_store::settings_check::needed_dram_bytes(&self.data_dir)
             && needed > default
         {
             tracing::warn!(%default, raised_to = %needed, "little memory is available, but stored durable blocks need a larger dram.bytes");

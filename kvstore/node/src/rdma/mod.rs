@@ -9,7 +9,7 @@
 //! No memory is registered for remote writing. A read from a slot that has been reused succeeds with other bytes, so the reader
 //! always compares the checksums. Token ids are not in the registered memory at all, because the store hides their slots.
 //!
-//! `cluster::links` connects the cards of two nodes, and `cluster::transfer` repeats failed reads over TCP.
+//! `cluster::rdma_links` connects the cards of two nodes, and `cluster::transfer` repeats failed reads over TCP.
 
 mod cards;
 mod link;

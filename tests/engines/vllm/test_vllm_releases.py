@@ -59,7 +59,7 @@ class Namespace:
 def test_sleep_mode_does_not_remove_memory_that_is_in_use(monkeypatch, can_cancel):
     monkeypatch.setattr(module, "_TAKEN_BACK_WAIT", 0.05)
     binding = SimpleNamespace(namespace=Namespace(can_cancel))
-    worker = module.WorkerSide(Options(), SimpleNamespace(workers_per_stage=1, lanes=[]), lambda **_: binding, 0)
+    worker = module.WorkerSide(Options(), SimpleNamespace(workers_per_stage=1, lanes=[], groups=[]), lambda **_: binding, 0)
     worker.register(Placement([], []))
     blocks = Blocks(b"k" * 32, 32, ([3],))
     # The tickets are the numbers of the queues.

@@ -8,11 +8,12 @@ import os
 import subprocess
 import sys
 from collections import Counter
+from pathlib import Path
 
 import pytest
 import torch
 import transformers
-from harness import HERE, Server
+from harness import Server
 from kvkeep.connectors import versions
 from kvkeep.connectors.transformers import PrefixStore, Unsupported
 from sources import source_of
@@ -86,7 +87,7 @@ def test_the_answer_to_a_prompt_that_ends_with_an_image_is_not_saved_with_other_
 def test_the_newest_release_passes_too():
     source = source_of("transformers", versions.TESTED["transformers"][-1]) / "src"
     path = os.pathsep.join([str(source), os.environ["PYTHONPATH"]])
-    files = [__file__, HERE / "test_transformers_calls.py"]
+    files = [__file__, Path(__file__).with_name("test_transformers_calls.py")]
     command = [sys.executable, "-m", "pytest", "-qs", "--tb=short", "--import-mode=prepend", "-k", "not newest", *files]
     environment = {"KVKEEP_ROUNDS": "40"} | os.environ | {"PYTHONPATH": path}
     subprocess.run([*command, "-o", "pythonpath=tests/skips"], env=environment, check=True)

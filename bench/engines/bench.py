@@ -1,10 +1,10 @@
 """Measures vLLM on this machine's CPU, with and without KVKeep.
 
-    PROFILE=release ops/dev/run --script bench/engines/bench.py                 all parts (an hour and a half)
-    PROFILE=release ops/dev/run --script bench/engines/bench.py ttft turns      some parts; the results of the others stay in the file
+    PROFILE=release ops/dev/run --script bench/engines/bench.py                 all parts
+    PROFILE=release ops/dev/run --script bench/engines/bench.py ttft decode     some parts; the results of the others stay in the file
 
 It prints the results, and keeps them in target/engines/bench.json. The parts are in bench_speed.py, bench_faults.py (failing
-servers), bench_use.py (conversations and documents), beside.py (other stores) and busy_host.py (vLLM's own tools on a busy host).
+servers) and beside.py (other stores).
 """
 
 from __future__ import annotations
@@ -20,9 +20,7 @@ from pathlib import Path
 
 import bench_faults
 import bench_speed
-import bench_use
 import beside
-import busy_host
 from harness import BLOCK, Engine, Server, connector, prompt
 
 MODEL = "medium"
@@ -31,14 +29,11 @@ PARTS = {
     "ttft": bench_speed.ttft,
     "never_worse": bench_speed.never_worse,
     "decode": bench_speed.decode,
-    "turns": bench_use.turns,
-    "documents": bench_use.documents,
     "gone": bench_faults.gone,
     "black_hole": bench_faults.black_hole,
     "slow_disk": bench_faults.slow_disk,
     "holds": bench_faults.holds,
     "beside": lambda bench: beside.beside(bench.alone()),
-    "busy_host": lambda bench: busy_host.busy_host(bench.alone()),
 }
 
 

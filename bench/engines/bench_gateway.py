@@ -13,6 +13,7 @@ import statistics
 import tempfile
 import time
 from pathlib import Path
+from typing import Any
 
 from behind_gateway import Deployment, eventually, rooms
 
@@ -23,16 +24,17 @@ IDLE_SECONDS = 3
 """Between the start and the first request. The engine finishes its probe in this time."""
 
 
-def first_token(client, **options):
+def first_token(client: Any, **options: object) -> tuple[float, Any]:
     """Returns the seconds until the first text, and the response."""
     started, seconds = time.monotonic(), None
     for event in client.responses.create(model="smol", temperature=0, max_output_tokens=4, stream=True, **options):
         if event.type == "response.output_text.delta":
             seconds = seconds or time.monotonic() - started
+    assert seconds, "the response has no text"
     return seconds, event.response
 
 
-def read_seconds(path):
+def read_seconds(path: Path) -> float:
     file, buffer, started = os.open(path, os.O_RDONLY | os.O_DIRECT), mmap.mmap(-1, 8 << 20), time.monotonic()
     while os.readv(file, [buffer]):
         pass
@@ -40,7 +42,7 @@ def read_seconds(path):
     return time.monotonic() - started
 
 
-def main():
+def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--rounds", type=int, default=3)
     rounds = parser.parse_args().rounds
@@ -55,7 +57,7 @@ def main():
             roots.append(root)
         plain.write_bytes(os.urandom(blocks * BLOCK_TOKENS * TOKEN_BYTES))
         os.sync()
-        ratios = {"first": [], "second": []}
+        ratios: dict[str, list[tuple[float, float]]] = {"first": [], "second": []}
         for _ in range(rounds):
             deployment.restart(context=CONTEXT)
             time.sleep(IDLE_SECONDS)

@@ -11,6 +11,7 @@ import sys
 import tempfile
 import time
 from pathlib import Path
+from typing import Any
 
 import busy_engine
 from changes import released_package, ways_of_vllm
@@ -22,19 +23,20 @@ from quick_engine import QuickEngine
 ROUNDS = 5
 
 
-def first_token(llm, seed, tokens):
+def first_token(llm: Any, seed: int, tokens: int) -> tuple[float, int]:
     started = time.perf_counter()
     (out,) = llm.generate([{"prompt_token_ids": prompt(seed, tokens)}], params(1), use_tqdm=False)
     return time.perf_counter() - started, out.num_cached_tokens
 
 
-def start(server, folder):
+def start(server: Server, folder: Path) -> None:
     """The time from the start of an engine to the first token of a stored prompt, beside that of the last release."""
     model = shutil.copytree(download_of("HuggingFaceTB/SmolLM2-135M-Instruct"), folder / "model")
     time.sleep(2)
     for name, way in (("connector", connector), ("tier", ways_of_vllm.tier)):
         kinds = {"0.2": {"package": released_package(folder)}, "current": {}}
-        seconds, probes = {kind: [] for kind in kinds}, []
+        seconds: dict[str, list[float]] = {kind: [] for kind in kinds}
+        probes = []
         for turn in range(ROUNDS + 1):
             for kind, settings in kinds.items():
                 transfer = way(server.endpoint, namespace=f"{name} {kind}")
@@ -60,7 +62,7 @@ def start(server, folder):
         )
 
 
-def estimate(server, folder):
+def estimate(server: Server, folder: Path) -> None:
     with QuickEngine(folder / "busy.log", connector(server.endpoint), **busy_engine.SETTINGS) as engine:
         serve = functools.partial(engine.call, busy_engine.serve)
         serve([100])

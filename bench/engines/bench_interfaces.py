@@ -29,7 +29,11 @@ from pairs import OURS, Results, folder_on_disk, in_turn, parse_flags
 from storage_interfaces import BLOCK_BYTES, Interface, L2Adapter, SglangStorage, VllmTier
 
 # The fastest store of each engine that can hold more than its memory. SGLang's `file` is slower than `fast_file`.
-CASES = {"vLLM": (VllmTier, "fs"), "SGLang": (SglangStorage, "fast_file"), "LMCache": (L2Adapter, "fs_native")}
+CASES: dict[str, tuple[Callable[[int], Interface], str]] = {
+    "vLLM": (VllmTier, "fs"),
+    "SGLang": (SglangStorage, "fast_file"),
+    "LMCache": (L2Adapter, "fs_native"),
+}
 BLOCKS, QUICK_BLOCKS = 32, 2
 # Sizes in prompts. KVKeep's fill exceeds its disk even when compressed, so that it evicts from the first turn on.
 MEMORY, WORKING_SET, DISK, FILL = 16, 48, 80, 120
@@ -102,7 +106,7 @@ def started(store: str, blocks: int) -> Iterator[tuple[str, Callable[[], object]
         with Server(Path(folder, "data"), dram=str(memory_bytes(blocks) - HEAP_BYTES), nvme=str(disk_bytes)) as server:
 
             def is_written() -> bool:
-                return server.metrics()["kvkeep_dirty_bytes"] == 0
+                return bool(server.metrics()["kvkeep_dirty_bytes"] == 0)
 
             yield server.start().endpoint, lambda: wait_until(is_written, 120, "the blocks are written", 0.02)
             counts = (f"{name} {server.total(f'kvkeep_{name}_total'):.0f}" for name in COUNTERS)
@@ -117,7 +121,7 @@ def trim(folder: Path, disk_bytes: int) -> None:
     os.sync()
 
 
-def take_turns(kind: type[Interface], store: str, blocks: int, group: Path, parent: Connection) -> None:
+def take_turns(kind: Callable[[int], Interface], store: str, blocks: int, group: Path, parent: Connection) -> None:
     # The engine's own memory is allocated outside of the limit.
     interface = kind(blocks)
     interface.clear(whole=True)
@@ -140,7 +144,9 @@ def take_turns(kind: type[Interface], store: str, blocks: int, group: Path, pare
 
 
 @contextlib.contextmanager
-def filled(kind: type[Interface], store: str, blocks: int, group: Path) -> Iterator[Callable[[], dict[str, float]]]:
+def filled(
+    kind: Callable[[int], Interface], store: str, blocks: int, group: Path
+) -> Iterator[Callable[[], dict[str, float]]]:
     """Fills a store from a process of its own, and returns a function that measures one turn."""
     ours, theirs = multiprocessing.Pipe()
     client = multiprocessing.get_context("fork").Process(target=take_turns, args=(kind, store, blocks, group, theirs))
@@ -149,7 +155,7 @@ def filled(kind: type[Interface], store: str, blocks: int, group: Path) -> Itera
 
     def answer() -> dict[str, float]:
         try:
-            return ours.recv()
+            return dict(ours.recv())
         except EOFError:
             client.join()
             raise SystemExit(f"the client of {store} has ended with {client.exitcode} (-9: out of memory)") from None

@@ -15,6 +15,7 @@ import os
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 from pairs import OURS, Results, folder_on_disk, in_turn, parse_flags
 from testbed import Kvkeepd
@@ -52,7 +53,7 @@ def lmcache(words: list[str], log: Path) -> None:
     main(words)
 
 
-def figures_of(phase: dict, kib: int) -> dict[str, float]:
+def figures_of(phase: dict[str, Any], kib: int) -> dict[str, float]:
     """LMCache averages the rates of its rounds, which hides slow ones. That figure also counts failed keys, so it is void if there are any."""
     call, succeeded = phase["operation"].lower(), phase["total_success"] / phase["total_keys"]
     overall = succeeded * phase["keys_per_round"] * kib * 1024 / phase["duration_avg_ms"] / 1e6

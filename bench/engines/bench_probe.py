@@ -11,8 +11,8 @@ import contextlib
 import copy
 import random
 import statistics
-from collections.abc import Iterator
-from typing import NamedTuple
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, NamedTuple
 
 import torch
 from kvkeep.connectors.comparison import LATE_FACTOR, PROBE_TOKENS, Sketch, probe_ids, tolerance_of
@@ -37,7 +37,7 @@ def from_transformers(share: float) -> Iterator[Series]:
     import transformers
     from kvkeep.connectors.transformers.probe import compute
 
-    def experts(dtype):
+    def experts(dtype: torch.dtype) -> torch.nn.Module:
         torch.manual_seed(1)
         config = transformers.Qwen3MoeConfig(
             vocab_size=4096,
@@ -54,7 +54,7 @@ def from_transformers(share: float) -> Iterator[Series]:
         )
         return transformers.AutoModelForCausalLM.from_config(config, dtype=dtype).eval()
 
-    def smol(dtype):
+    def smol(dtype: torch.dtype) -> torch.nn.Module:
         return transformers.AutoModelForCausalLM.from_pretrained(SMOL, dtype=dtype)
 
     transformers.logging.disable_progress_bar()
@@ -74,7 +74,7 @@ def from_transformers(share: float) -> Iterator[Series]:
 
 
 @torch.no_grad()
-def in_another_way(model, numbers: random.Random, length: int) -> tuple[Sketch, Sketch]:
+def in_another_way(model: torch.nn.Module, numbers: random.Random, length: int) -> tuple[Sketch, Sketch]:
     """Computes the probe among other sequences, in chunks, and with other threads and kernels."""
     from kvkeep.connectors.transformers.probe import SkippingCache, sketch_of
 
@@ -98,13 +98,13 @@ def in_another_way(model, numbers: random.Random, length: int) -> tuple[Sketch, 
     return early, feed()
 
 
-def changes_of(model):
+def changes_of(model: torch.nn.Module) -> Iterator[tuple[str, contextlib.AbstractContextManager[None]]]:
     """Yields the name of each change, and a context in which the model has it."""
     layers, theta = model.model.layers, model.config.rope_parameters["rope_theta"]
     context = model.config.max_position_embeddings
 
     @contextlib.contextmanager
-    def rope(**parameters):
+    def rope(**parameters: Any) -> Iterator[None]:
         before, config = model.model.rotary_emb, copy.deepcopy(model.config)
         config.rope_parameters |= parameters
         config.max_position_embeddings = int(context * parameters.get("factor", 1))
@@ -113,7 +113,7 @@ def changes_of(model):
         model.model.rotary_emb = before
 
     @contextlib.contextmanager
-    def weights(parameters, change):
+    def weights(parameters: list[torch.Tensor], change: Callable[..., torch.Tensor]) -> Iterator[None]:
         before = [parameter.data for parameter in parameters]
         for parameter in parameters:
             parameter.data = change(parameter.data.float()).to(parameter.dtype)
@@ -155,21 +155,25 @@ def from_vllm_late(_share: float) -> Iterator[Series]:
     from kvkeep.connectors.vllm.positions import TOLERANCE
     from probe_in_vllm import late_sketches
 
-    def yarn(context):
+    def yarn(context: int) -> dict[str, object]:
         rope = {"rope_type": "yarn", "rope_theta": 100_000, "factor": 4.0, "original_max_position_embeddings": context}
         return {"hf_overrides": {"rope_parameters": rope}, "dtype": "bfloat16", "kv_cache_memory_bytes": 256 << 20}
 
-    other_ways = [{"max_num_batched_tokens": 48, "max_model_len": 5000}, {"dtype": "float32"}]
+    other_ways: list[dict[str, object]] = [{"max_num_batched_tokens": 48, "max_model_len": 5000}, {"dtype": "float32"}]
     variants = [yarn(40960), yarn(32768), *(yarn(40960) | each for each in other_ways)]
     reference, changed, *unchanged = late_sketches(SMOL, 4096, variants)
     changes = {"YaRN from 32768 instead of 40960": changed}
     yield Series("SmolLM2-135M at 4096", torch.bfloat16, reference, unchanged, changes, LATE_FACTOR * TOLERANCE)
 
 
-SOURCES = {"transformers": from_transformers, "vllm": from_vllm, "vllm-late": from_vllm_late}
+SOURCES: dict[str, Callable[[float], Iterator[Series]]] = {
+    "transformers": from_transformers,
+    "vllm": from_vllm,
+    "vllm-late": from_vllm_late,
+}
 
 
-def table(*rows) -> None:
+def table(*rows: Sequence[object]) -> None:
     print()
     for row in (rows[0], ["---"] * len(rows[0]), *rows[1:]):
         print("|", " | ".join(map(str, row)), "|")
@@ -179,7 +183,10 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("sources", nargs="*", metavar="SOURCE", help=f"default: {' '.join(SOURCES)}")
     parser.add_argument("--share", type=float, default=1, help="fraction of the comparisons, at least 0.05")
-    arguments, noise, changes, titles = parser.parse_args(), [], {}, []
+    arguments = parser.parse_args()
+    noise = []
+    changes: dict[str, dict[str, str]] = {}
+    titles = []
     for source in arguments.sources or SOURCES:
         for series in SOURCES[source](arguments.share):
             stored, tolerance = series.reference, series.tolerance or tolerance_of(series.dtype)

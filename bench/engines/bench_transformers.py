@@ -1,13 +1,14 @@
 #!/usr/bin/env python3
 """Measures what the identity costs a `PrefixStore` of SmolLM2-135M-Instruct (docs/engines/transformers.md).
 
-bench_transformers.py        in the environment of tests/engines, with the model downloaded
+PROFILE=release ops/dev/run --script bench/engines/bench_transformers.py
 """
 
 import hashlib
 import statistics
 import tempfile
 import time
+from collections.abc import Callable
 from pathlib import Path
 
 import torch
@@ -19,7 +20,7 @@ from kvkeep.connectors.transformers.watcher import Watcher
 from transformers import AutoModelForCausalLM
 
 
-def measure(name, work, times):
+def measure(name: str, work: Callable[[], object], times: int) -> None:
     seconds = []
     for _ in range(times):
         wall, cpu = time.perf_counter(), time.process_time()
@@ -29,7 +30,7 @@ def measure(name, work, times):
 
 
 @torch.no_grad()
-def main(endpoint):
+def main(endpoint: str) -> None:
     torch.set_num_threads(1)
     model = AutoModelForCausalLM.from_pretrained("HuggingFaceTB/SmolLM2-135M-Instruct")
     ids, tensors = torch.arange(100, 230)[None], list(model.parameters())
@@ -37,11 +38,11 @@ def main(endpoint):
     with PrefixStore(model, endpoint) as store:
         assert store.namespace.ready(30) and store.save(ids, cache) == 128
 
-    def start():
+    def start() -> None:
         with PrefixStore(model, endpoint) as store:
             assert store.restore(ids)[1] == 128
 
-    def sha256(tensor):
+    def sha256(tensor: torch.Tensor) -> bytes:
         return hashlib.sha256(bytes_of(tensor).numpy()).digest()
 
     print("| work | ms | ms of CPU |\n|---|---|---|")

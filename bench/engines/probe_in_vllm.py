@@ -2,21 +2,25 @@
 
 import random
 import tempfile
+from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import torch
 from changes.in_vllm import params
 from harness import Server, connector, prompt
+from kvkeep.connectors.comparison import Sketch
 from quick_engine import QuickEngine
 
 BUDGETS = {1: 256, 2: 48}
 """Tokens of a step, by the number of threads. With the small budget, other requests divide the probe into chunks."""
 
 
-def sketches(model, count, **settings):
+def sketches(model: str, count: int, **settings: object) -> tuple[Sketch, list[Sketch]]:
     """Returns the probe of an idle engine, and `count` further ones with other requests and threads."""
     with tempfile.TemporaryDirectory() as folder:
-        server, found = Server(Path(folder) / "kvkeep", dram="64MiB", nvme="off").start(), []
+        server = Server(Path(folder) / "kvkeep", dram="64MiB", nvme="off").start()
+        found: list[Sketch] = []
         try:
             for threads, budget in BUDGETS.items():
                 more = settings | {"model": model, "max_num_batched_tokens": budget, "max_num_seqs": 8}
@@ -27,7 +31,7 @@ def sketches(model, count, **settings):
     return found[0], found[1:]
 
 
-def late_sketches(model, length, variants):
+def late_sketches(model: str, length: int, variants: list[dict[str, object]]) -> Iterator[Sketch]:
     """Returns the sketch of the positions before `length` for each dictionary of settings."""
     with tempfile.TemporaryDirectory() as folder:
         config = connector(f"unix:{folder}/absent", save=False)
@@ -37,13 +41,15 @@ def late_sketches(model, length, variants):
                 yield engine.call(_late)[length]
 
 
-def _late(llm):
+def _late(llm: Any) -> Any:
     return llm.llm_engine.engine_core.engine_core.scheduler.connector._side._probe._positions.late
 
 
-def _repeat(llm, count, threads):
+def _repeat(llm: Any, count: int, threads: int) -> list[Sketch]:
     torch.set_num_threads(threads)
-    engine, numbers, found = llm.llm_engine, random.Random(threads), []
+    engine = llm.llm_engine
+    numbers = random.Random(threads)
+    found: list[Sketch] = []
     core = engine.engine_core.engine_core
     probe = core.scheduler.connector._side._probe
     probe.skip("its results are collected instead")

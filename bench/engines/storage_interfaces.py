@@ -9,7 +9,8 @@ import hashlib
 import mmap
 import os
 import tempfile
-from collections.abc import Iterable
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable
 from itertools import compress, takewhile
 from types import SimpleNamespace
 
@@ -43,9 +44,8 @@ def prefix(hits: Iterable[bool]) -> int:
     return sum(takewhile(bool, hits))
 
 
-class Interface:
-    """`open(store, place)` connects it to a store: `place` is an endpoint or a folder. `store` and `load` take the number of a prompt.
-    `store` returns whether all blocks were accepted. `load` looks them up, loads the prefix that it found, and returns its length."""
+class Interface(ABC):
+    """Stores and loads the blocks of numbered prompts."""
 
     def __init__(self, count: int, memory: torch.Tensor):
         """Each row of `memory` has a piece of every block."""
@@ -55,6 +55,21 @@ class Interface:
         source.view(torch.bfloat16).normal_(generator=torch.Generator().manual_seed(1))
         self._source, self._target = source.numpy(), target.numpy()
         self._unmarked = self._source[..., ::WORDS_PER_MARK].copy()
+
+    @abstractmethod
+    def open(self, store: str, place: str) -> None:
+        """Connects to a store. `place` is an endpoint or a folder."""
+
+    @abstractmethod
+    def store(self, prompt: int) -> bool:
+        """Returns whether all blocks were accepted."""
+
+    @abstractmethod
+    def load(self, prompt: int) -> int:
+        """Looks the blocks up, loads the prefix that it found, and returns its length."""
+
+    @abstractmethod
+    def close(self) -> None: ...
 
     def mark(self, prompt: int) -> None:
         """Makes the blocks to be stored differ from those of every other prompt."""
@@ -67,7 +82,7 @@ class Interface:
         """Compares the marks of the first loaded blocks, or all their bytes."""
         self.mark(prompt)
         step = 1 if whole else WORDS_PER_MARK
-        return numpy.array_equal(self._source[:, :blocks, ::step], self._target[:, :blocks, ::step])
+        return bool(numpy.array_equal(self._source[:, :blocks, ::step], self._target[:, :blocks, ::step]))
 
 
 class L2Adapter(Interface):
@@ -91,7 +106,7 @@ class L2Adapter(Interface):
         return [ObjectKey(key, "bench", 0) for key in hashes(prompt, self.count)]
 
     def store(self, prompt: int) -> bool:
-        return chunks.store(self._adapter, self._keys(prompt), self._objects[0]).is_successful()
+        return bool(chunks.store(self._adapter, self._keys(prompt), self._objects[0]).is_successful())
 
     def load(self, prompt: int) -> int:
         keys = self._keys(prompt)
@@ -114,7 +129,7 @@ class VllmTier(Interface):
         self._file = tempfile.NamedTemporaryFile(prefix="kvkeep-bench-", dir="/dev/shm")  # noqa: SIM115
         self._file.truncate(2 * count * BLOCK_BYTES)
         memory = numpy.frombuffer(mmap.mmap(self._file.fileno(), 0), numpy.uint8)
-        self._view = memoryview(memory.reshape(2 * count, BLOCK_BYTES))
+        self._view = memory.reshape(2 * count, BLOCK_BYTES).data
         super().__init__(count, torch.from_numpy(memory)[None])
         config = offloading.OffloadingConfig(
             groups=(offloading.OffloadingGroupConfig(self.TOKENS, ("0",), 0),),
@@ -132,7 +147,7 @@ class VllmTier(Interface):
     def open(self, store: str, place: str) -> None:
         if store == "KVKeep":
             self._tier = KVKeepTier(self._spec, self._view, store, endpoint=place, weights_id="weights 1")
-            assert self._tier._binding.wait(60)
+            assert self._tier._binding and self._tier._binding.wait(60)
         else:
             self._tier = FileSystemTierManager(self._spec, self._view, store, place)
 
@@ -143,11 +158,11 @@ class VllmTier(Interface):
         self._tier.on_new_request(request)
         return request
 
-    def _run(self, submit, request: ReqContext, first_chunk: int, count: int) -> bool:
+    def _run(self, submit: Callable[[TransferJob], object], request: ReqContext, first_chunk: int, count: int) -> bool:
         chunk_ids = numpy.arange(first_chunk, first_chunk + count)
         submit(TransferJob(0, list(request._offload_key_positions)[:count], chunk_ids, first_chunk > 0, request))
         [result] = wait_until(lambda: list(self._tier.get_finished_jobs()), 60, "the job ends", POLL_SECONDS)
-        return result.success
+        return bool(result.success)
 
     def store(self, prompt: int) -> bool:
         request = self._begin(prompt)
@@ -197,14 +212,14 @@ class SglangStorage(Interface):
         return [key.hex() for key in hashes(prompt, self.count)]
 
     def store(self, prompt: int) -> bool:
-        return HiCacheController._page_set_zero_copy(self._controller, self._keys(prompt), self._indices[0])
+        return bool(HiCacheController._page_set_zero_copy(self._controller, self._keys(prompt), self._indices[0]))
 
     def load(self, prompt: int) -> int:
         keys = self._keys(prompt)
         found = self._controller.storage_backend.batch_exists(keys)
         load = HiCacheController._page_get_zero_copy
         operation = SimpleNamespace(request_id="bench", is_terminated=lambda: False)
-        return found and load(self._controller, operation, keys[:found], self._indices[1][: found * pools.PAGE])
+        return int(found and load(self._controller, operation, keys[:found], self._indices[1][: found * pools.PAGE]))
 
     def close(self) -> None:
         getattr(self._controller.storage_backend, "close", lambda: None)()

@@ -12,7 +12,7 @@ INTERFACES = ("vLLM", "SGLang", "LMCache")
 DEVICE_CASES = (("1MiB", "random", 256), ("16KiB", "random", 128), ("4KiB", "random", 128), ("4KiB", "prompt", 128))
 TRACES = {"chat": "mooncake_chat", "agents": "agentic_coding"}
 WORKLOADS = ("chat", "documents", "agents")
-SCRIPT = "ops/dev/run --script tests"
+SCRIPT = "ops/dev/run --script"
 PEERS_VENV = "target/peers-venv"
 LOCK_EXAMPLE = "target/release/examples/directory_lock"
 PATHS = (
@@ -67,10 +67,10 @@ def codecs(output: Any) -> Rounds:
 def _parts() -> Iterator[Part]:
     speed, once, short = report("gb_per_s"), "--quick --pairs 1", "--mib 128 --rounds 5 --window-ms 20"
     for size, rounds in L2_CASES:
-        command = f"{SCRIPT}/engines/bench_lmcache.py --only {size}-{rounds}"
+        command = f"{SCRIPT} bench/engines/bench_lmcache.py --only {size}-{rounds}"
         yield Part(f"l2-{size}-{rounds}", command, pairs, quick=once)
     for name in INTERFACES:
-        yield Part(f"full-{name}", f"{SCRIPT}/engines/bench_interfaces.py --only {name}", pairs, quick=once)
+        yield Part(f"full-{name}", f"{SCRIPT} bench/engines/bench_interfaces.py --only {name}", pairs, quick=once)
     command = f"kvkeep-bench peers --python {PEERS_VENV}/bin/python --paths {PATHS} --only ours,reference,peer"
     yield Part("transports", command, speed, "--window-ms 200", "--quick --rounds 1 --window-ms 20")
     for size, order, mib in DEVICE_CASES:
@@ -78,12 +78,12 @@ def _parts() -> Iterator[Part]:
         yield Part(f"nvme-{size}-{order}", command, speed, f"--mib {mib} --window-ms 300", short)
     yield Part("cluster", "kvkeep-bench cluster --only speed --rounds 9", report("gb_per_s", "p50_us", "p99_us"))
     yield Part("encryption", "kvkeep-bench encryption", speed, "--mib 256 --window-ms 300", short)
-    dump = f"{SCRIPT}/engines/dump_kv.py HuggingFaceTB/SmolLM2-135M-Instruct target/smollm2.kv"
+    dump = f"{SCRIPT} bench/engines/dump_kv.py HuggingFaceTB/SmolLM2-135M-Instruct target/smollm2.kv"
     yield Part("codecs", f"{dump} && kvkeep-bench codec --data target/smollm2.kv", codecs, quick="--bytes 8MiB")
     held = report("held_us_per_gb", "saturates_at_gb_per_s", "held_us_per_lookup", "saturates_at_lookups_per_s")
     yield Part("lock", LOCK_EXAMPLE, held, output_flag="")
     # The rest counts hits, and depends little on a quiet machine.
-    command = f'{SCRIPT}/network/scenarios.py --traces "$KVKEEP_TRACES" pooling'
+    command = f'{SCRIPT} tests/network/scenarios.py --traces "$KVKEEP_TRACES" pooling'
     yield Part("pooling", command, pooling, quick="chat 3", is_offline=False)
     hits = report("token_hit_pct")
     sources = {f"trace-{name}": f'--trace "$KVKEEP_TRACES"/{file}.jsonl.zst' for name, file in TRACES.items()}

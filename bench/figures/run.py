@@ -21,7 +21,7 @@ INSTALLS = {
     # Mooncake's wheel lacks some of its libraries.
     PEERS_VENV: f"ops/deps/venv {PEERS_VENV} bench/peers/requirements.txt && "
     f"({PEERS_VENV}/bin/python -c 'import mooncake.store' || ops/deps/install libcurl4 libibverbs1 libnuma1)",
-    f"{SCRIPT}/engines": f"{SCRIPT}/engines/download.py",
+    f"{SCRIPT} bench/engines": f"{SCRIPT} tests/engines/support/download.py",
 }
 """What a command with these words needs first."""
 

@@ -12,9 +12,10 @@ import statistics
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from http.client import HTTPConnection
 from pathlib import Path
+from typing import Any
 
 from databases import Postgres, Sqlite
 from inputs import user
@@ -36,13 +37,13 @@ class Site(contextlib.ExitStack):
         self.gateway = self.enter_context(Gateway(self.engine.url, self.server.endpoint, *flags))
         self.connection, self.sent = HTTPConnection(self.gateway.host, 8100), 0
 
-    def call(self, path: str, method: str = "POST", **body: object) -> dict:
+    def call(self, path: str, method: str = "POST", **body: object) -> Any:
         self.connection.request(method, f"/v1/{path}", json.dumps(body).encode())
         reply = json.load(self.connection.getresponse())
         assert not reply.get("error"), reply
         return reply
 
-    def turn(self, **fields: object) -> dict:
+    def turn(self, **fields: Any) -> Any:
         self.engine.say(message())
         reply = self.call("responses", **{"model": MODEL, "input": message()} | fields)
         self.sent += sum(int(headers["Content-Length"]) for headers in self.engine.headers)
@@ -56,7 +57,7 @@ class Site(contextlib.ExitStack):
 
     def size(self) -> int:
         if self.database:
-            return self.database.size()
+            return int(self.database.size())
         return sum(each["nvme_bytes"] for each in self.server.ctl("namespace", "list")["namespaces"])
 
     @contextlib.contextmanager
@@ -100,7 +101,8 @@ def turns(store: str, chats: int = 200) -> None:
 def returns(store: str, chats: int = 200) -> None:
     """As `turns`, with pauses after which the gateway asks KVKeep to load the KV cache."""
     with Site(store) as site:
-        conversations, spent = [site.call("conversations")["id"] for _ in range(chats)], Counter()
+        conversations = [site.call("conversations")["id"] for _ in range(chats)]
+        spent: Counter[str] = Counter()
         for _ in range(TURNS):
             time.sleep(5)
             with site.cpu(chats * TURNS) as share:
@@ -110,7 +112,7 @@ def returns(store: str, chats: int = 200) -> None:
     print(f"{store}, after a pause: {rate(spent)}")
 
 
-def rate(spent: dict[str, float]) -> str:
+def rate(spent: Mapping[str, float]) -> str:
     shares = ", ".join(f"{name} {ms:.2f}" for name, ms in spent.items())
     return f"{1000 / sum(spent.values()):.0f} turns per CPU-second (ms per turn: {shares})"
 
@@ -154,6 +156,7 @@ def fill(site: Site, count: int) -> None:
         INSERT INTO responses SELECT {key}, id, 1, 2, id, NULL, '{{}}', '{{}}' FROM threads WHERE id < 0;
         INSERT INTO end_users SELECT 'default', name, id, 0 FROM threads WHERE id < 0 ORDER BY name;
         INSERT INTO thread_users SELECT name, id, 0 FROM threads WHERE id < 0 ORDER BY name"""
+    assert site.database, "this measure needs a database"
     site.chat("first")
     site.gateway.stop()
     if site.postgres:
@@ -168,7 +171,8 @@ def fill(site: Site, count: int) -> None:
 
 def scale(store: str, users: int = 20) -> None:
     with Site(store) as small, Site(store) as large:
-        sites, samples = {100_000: small, 1_000_000: large}, {}
+        sites = {100_000: small, 1_000_000: large}
+        samples: dict[tuple[str, int], list[float]] = {}
         for count, site in sites.items():
             fill(site, count)
         # The two take turns, so that other work on the machine affects both.

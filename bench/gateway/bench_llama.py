@@ -19,6 +19,7 @@ import subprocess
 import tempfile
 import time
 from pathlib import Path
+from typing import Any
 from urllib.parse import urlsplit
 
 import programs
@@ -32,18 +33,18 @@ QUESTION = "And the first room?"
 CONNECTED = "the KV cache is in namespace"
 
 
-def real_stack(options, *gateway_flags):
+def real_stack(options: argparse.Namespace, *gateway_flags: str) -> Stack:
     flags = (*ENGINE_FLAGS, "--threads", options.threads)
     return Stack(llama("model"), flags, gateway_flags, dram="512MiB", nvme="2GiB")
 
 
-def prose(engine, tokens):
+def prose(engine: programs.LlamaServer, tokens: int) -> str:
     rooms = " ".join(f"Room {n} has {n * 7 % 23} chairs, and its door faces the garden." for n in range(tokens // 8))
     ids = programs.http(f"{engine.url}/tokenize", {"content": rooms})[1]["tokens"]
-    return programs.http(f"{engine.url}/detokenize", {"tokens": ids[:tokens]})[1]["content"]
+    return str(programs.http(f"{engine.url}/detokenize", {"tokens": ids[:tokens]})[1]["content"])
 
 
-def post(url, body, until=b""):
+def post(url: str, body: object, until: bytes = b"") -> tuple[float, list[str]]:
     """Returns the milliseconds until the first line with `until`, and the whole reply."""
     address, data = urlsplit(url), json.dumps(body).encode()
     connection = http.client.HTTPConnection(address.netloc)
@@ -59,15 +60,15 @@ def post(url, body, until=b""):
     return elapsed, lines
 
 
-def last_event(lines):
+def last_event(lines: list[str]) -> Any:
     return json.loads([line for line in lines if line.startswith("data: {")][-1].removeprefix("data: "))
 
 
-def spread(values):
+def spread(values: list[float]) -> str:
     return f"{statistics.median(values):.0f} ms ({min(values):.0f} to {max(values):.0f})"
 
 
-def lose_everything(stack):
+def lose_everything(stack: Stack) -> None:
     stack.gateway.kill()
     stack.engine.kill()
     stack.server.lose_memory()
@@ -76,12 +77,12 @@ def lose_everything(stack):
     stack.gateway.start()
 
 
-def saved_slot(stack):
+def saved_slot(stack: Stack) -> Path:
     assert programs.http(f"{stack.engine.url}/slots/0?action=save", {"filename": "copy"})[0] == 200
-    return stack.engine.slot_dir / "copy"
+    return Path(stack.engine.slot_dir, "copy")
 
 
-def read_time(data, folder):
+def read_time(data: bytes, folder: Path) -> float:
     """Returns the milliseconds in which a program reads these bytes from the disk."""
     with open(folder / "bytes", "w+b", buffering=0) as file:
         file.write(data)
@@ -94,13 +95,13 @@ def read_time(data, folder):
         return 1e3 * (time.perf_counter() - began)
 
 
-def restart(options):
-    def respond(words, **fields):
+def restart(options: argparse.Namespace) -> None:
+    def respond(words: str, **fields: object) -> tuple[float, Any]:
         body = {"model": "m", "input": words, "temperature": 0, "max_output_tokens": 16, "stream": True} | fields
         elapsed, lines = post(f"{stack.gateway.url}/responses", body, b"response.output_text.delta")
         return elapsed, last_event(lines)["response"]
 
-    def continue_conversation():
+    def continue_conversation() -> tuple[float, str]:
         elapsed, response = respond(QUESTION, previous_response_id=first["id"])
         cached = response["usage"]["input_tokens_details"]["cached_tokens"]
         assert cached == first["usage"]["total_tokens"] - 1, response["usage"]
@@ -119,7 +120,7 @@ def restart(options):
         answer = {"role": "assistant", "content": first["output"][0]["content"][0]["text"]}
         messages = [{"role": "user", "content": history}, answer, {"role": "user", "content": QUESTION}]
         body = {"messages": messages, "temperature": 0, "max_tokens": 16, "stream": True}
-        times = {"own": [], "read": [], "ready": [], "at once": [], "besides": []}
+        times: dict[str, list[float]] = {"own": [], "read": [], "ready": [], "at once": [], "besides": []}
         for _ in range(options.rounds):
             programs.http(f"{stack.engine.url}/slots/0?action=restore", {"filename": "copy"})
             elapsed, lines = post(f"{stack.engine.url}/v1/chat/completions", body, b'"content":"')
@@ -157,7 +158,7 @@ def restart(options):
     print(f"  sent before the probe has ended   {spread(times['at once'])}")
 
 
-def system(options):
+def system(options: argparse.Namespace) -> None:
     with real_stack(options) as stack:
         prompt = prose(stack.engine, SYSTEM_TOKENS)
         began = time.perf_counter()
@@ -179,17 +180,17 @@ def system(options):
     )
 
 
-def miss(options):
+def miss(options: argparse.Namespace) -> None:
     """The engine reports how long it has computed, which is subtracted, because it varies by more than the gateway adds."""
 
-    def overhead(url, seed):
+    def overhead(url: str, seed: int) -> float:
         body = {"model": "m", "messages": opening(text(seed, 1000), "Why?"), "max_tokens": 1}
         elapsed, lines = post(f"{url}/chat/completions", body)
         timings = json.loads("".join(lines))["timings"]
         assert timings["cache_n"] < 32
-        return elapsed - timings["prompt_ms"]
+        return elapsed - float(timings["prompt_ms"])
 
-    def tokenization(seed):
+    def tokenization(seed: int) -> float:
         templating, lines = post(f"{stack.engine.url}/apply-template", {"messages": opening(text(seed, 1000), "Why?")})
         return templating + post(f"{stack.engine.url}/tokenize", {"content": json.loads(lines[0])["prompt"]})[0]
 
@@ -197,7 +198,7 @@ def miss(options):
         # After a request to its own engine, the gateway would have to read the slot.
         other = stack.enter_context(programs.LlamaServer(*ENGINE_FLAGS, model=stack.engine.model))
         stack.wait_for_log(CONNECTED)
-        times = {"alone": [], "tokenization": [], "gateway": [], "next": []}
+        times: dict[str, list[float]] = {"alone": [], "tokenization": [], "gateway": [], "next": []}
         for seed in range(0, 60 * options.rounds, 3):
             times["alone"].append(overhead(f"{other.url}/v1", seed))
             time.sleep(0.02)
@@ -213,8 +214,8 @@ def miss(options):
     print(f"  the same, while the slot's former request is saved: {following - alone - tokens:.2f} ms")
 
 
-def disk(options):
-    def stored():
+def disk(options: argparse.Namespace) -> None:
+    def stored() -> int:
         listed = stack.server.ctl("namespace", "list")["namespaces"]
         return sum(each["nvme_bytes"] for each in listed)
 

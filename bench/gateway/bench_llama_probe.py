@@ -28,13 +28,15 @@ SERIES = [
 """A model, its flags, and settings of which the first is the reference."""
 
 
-def distances(stack):
+def distances(stack: Stack) -> tuple[str, ...]:
     """Returns the namespace, and the distances of the short probe and of the worst late one."""
     stack.wait_for_log("the KV cache is in namespace")
-    return re.search(r"in namespace (\S+), .* within (\S+), and within (\S+)", stack.gateway.log()).groups()
+    found = re.search(r"in namespace (\S+), .* within (\S+), and within (\S+)", stack.gateway.log())
+    assert found, stack.gateway.log()
+    return found.groups()
 
 
-def main():
+def main() -> None:
     print("| model | change | short probe | late positions |\n|---|---|---:|---:|")
     for kind, more, (reference, *changes) in SERIES:
         if kind not in (sys.argv[1:] or [kind]):

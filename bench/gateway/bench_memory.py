@@ -19,7 +19,8 @@ def main(limit: str = "32", *names: str) -> None:
             print(f"{name:<22}", end="")
             # With a folder for slots, the gateway translates these.
             slots = ["--slot-dir", server.temporary_folder()] * name.startswith("Anthropic")
-            for flags in ([], Sqlite(server.temporary_folder()).flags, postgres.new_database().flags):
+            stores: list[list[str]] = [[], Sqlite(server.temporary_folder()).flags, postgres.new_database().flags]
+            for flags in stores:
                 works = flags or "document" not in name
                 ratio = works and peak_ratio(name, int(limit), server.endpoint, *flags, *slots, crowd=CROWD)
                 print(f"{ratio:12.2f}" if works else " " * 12, end="")

@@ -24,7 +24,7 @@ import kvkeep
 from kvkeep import _programs
 
 os.environ.setdefault("KVKEEP_KVKEEPD", _programs.find("kvkeepd") or "")
-sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests/engines"))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests/engines/support"))
 sys.path.append(str(Path(__file__).resolve().parents[2] / "tests"))
 
 from harness import ON_DEVICE, Server, wait_until

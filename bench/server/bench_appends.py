@@ -16,7 +16,7 @@ from typing import Self
 
 from clusters.health import BLOCK_BYTES, await_health, check_session, next_turn
 from engine import Engine
-from model import State
+from model import State  # type: ignore[attr-defined]  # mypy finds another model.py than that of tests/procedures
 from testbed.cluster import Cluster
 
 WAIT_S = 180

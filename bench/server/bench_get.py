@@ -12,9 +12,8 @@ from pathlib import Path
 
 import grpc
 import kvkeep
-from testbed import Kvkeepd, sizes
-
 from stock.messages import Fields, Message, method
+from testbed import Kvkeepd, sizes
 
 BLOCK_BYTES = 2 << 20
 KEYS = [b"block %d" % n for n in range(32)]
@@ -46,7 +45,7 @@ def connect(address: str, chunk_sizes: list[int]) -> dict[str, Callable[[], None
     assert namespace.ready(30)
     buffers = [bytearray(os.urandom(BLOCK_BYTES)) for _ in KEYS]
     namespace.put_from(KEYS, buffers)
-    gets = {SDK: functools.partial(get_with_sdk, namespace, buffers)}
+    gets: dict[str, Callable[[], None]] = {SDK: functools.partial(get_with_sdk, namespace, buffers)}
 
     channel = grpc.insecure_channel(address, [("grpc.enable_http_proxy", 0)])
     # Servers up to 0.4 require it.

@@ -26,7 +26,7 @@ def keys_of(prompt: int) -> list[bytes]:
 
 
 def counter(node: Node, name: str) -> int:
-    return node.ctl("status", check=False)["counters"][name]
+    return int(node.ctl("status", check=False)["counters"][name])
 
 
 def put(engine: Engine, prompt: int) -> None:

@@ -22,7 +22,7 @@ def suite(name, minutes=1, share=0, command="true"):
 
 def test_every_slow_test_file_belongs_to_a_suite():
     named = {ROOT / word for suite in SUITES for word in suite.run.split() if word.startswith("tests/")}
-    files = [file for marker in SLOW_SECONDS for file in (ROOT / "tests" / marker).glob("test_*.py")]
+    files = [file for marker in SLOW_SECONDS for file in (ROOT / "tests" / marker).rglob("test_*.py")]
     assert files
     assert [file for file in files if named.isdisjoint({file, file.parent})] == []
     assert [path for path in named if not path.exists()] == []
@@ -60,7 +60,11 @@ def test_a_landing_that_took_long_can_name_its_share():
 
 
 def test_a_change_touches_suites_through_their_paths_and_test_files():
-    long, short, edited = suite("long", 4), suite("short", 2), suite("edited", command="ops/dev/run tests/test_edited.py")
+    long, short, edited = (
+        suite("long", 4),
+        suite("short", 2),
+        suite("edited", command="ops/dev/run tests/test_edited.py"),
+    )
     changed = ["long/a", "short/deep/a", "tests/test_edited.py"]
     assert touched([long, short, suite("untouched"), edited], changed) == [edited, short, long]
 

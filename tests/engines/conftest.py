@@ -16,7 +16,7 @@ page hash, which substitutes replace.
 
 LMCache: Factory, shared memory, storage manager with both controllers, the start command, and its server with vLLM
 and a small model, also as two servers for two ranks. Of its own tests of L2 adapters and `bench l2`, 40 of 44 pass
-(see suites/lmcache_l2.py).
+(see support/suites/lmcache_l2.py).
 
 transformers: LLaVA, Qwen2-VL, PEFT 0.22, and random Llama and Qwen3 models in bf16 and f32.
 """
@@ -36,7 +36,7 @@ from harness import HERE, Engine, Server, prompt
 
 @pytest.fixture(scope="session", autouse=True)
 def working_directory():
-    """The programs that tests start with `python -c` import the modules of this folder."""
+    """`python -c` imports from its working directory, which must have no folder with the name of an engine."""
     with contextlib.chdir(HERE):
         yield
 

@@ -7,11 +7,11 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from bench_space import chat
 from databases import Sqlite
 from inputs import user
 from plain_api import serving, texts_of
 from programs import eventually
+from regenerating import chat
 from testbed import seed_or, seeds
 
 TABLES = ["threads", "items", "responses", "thread_branches", "thread_gaps", "freed_texts"]

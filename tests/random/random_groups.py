@@ -163,12 +163,14 @@ def groups(root: Path, tests: Sequence[RandomTest]) -> list[Group]:
         return Pytest(name, minutes, f"{variables} ops/dev/run".strip(), costs=no_engines, is_engine=True, tests=tests)
 
     llama_alone = take("tests/gateway/test_llama_alone.py")
-    transformers = take("tests/engines/test_transformers*")
+    transformers = take("tests/engines/transformers/*")
     # This one runs the others again in a process of its own.
     transformers.append(
         RandomTest("tests/engines/transformers/test_transformers_alone.py", "test_the_newest_release_passes_too", "")
     )
-    operator = "ops/dev/with-s3 ops/dev/run --script tests/procedures/main.py --s3 --jobs 1 --seeds 2 --seed $KVKEEP_SEED"
+    operator = (
+        "ops/dev/with-s3 ops/dev/run --script tests/procedures/main.py --s3 --jobs 1 --seeds 2 --seed $KVKEEP_SEED"
+    )
     return [
         Simulation("sim-cluster", 0.3, simulate),
         Simulation("sim-archive", 1.3, f"{simulate} --archive"),

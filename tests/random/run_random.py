@@ -18,7 +18,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "ci"))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "ops/dev/ci"))
 
 from random_groups import LOST_HIT_RATE, TOO_SHORT, Case, Group, Verdict, groups
 from random_tests import find

@@ -44,7 +44,9 @@ def pytest_sessionstart(session: pytest.Session) -> None:
     else:
         is_mixed = re.search(r"(?<!not )\bengines\b", config.option.markexpr)
     if is_mixed:
-        raise pytest.UsageError("the engine tests have their own environment: run `ops/dev/run tests/engines` separately")
+        raise pytest.UsageError(
+            "the engine tests have their own environment: run `ops/dev/run tests/engines` separately"
+        )
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:

@@ -10,10 +10,10 @@ from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[2] / "gateway"))
 
-from bench_space import chat
 from databases import Database, Postgres, Sqlite
 from packing import pack
 from plain_api import serving
+from regenerating import chat
 from scripted_engine import ScriptedEngine
 from test_file_owners import store_uses
 from test_released import last_prompt

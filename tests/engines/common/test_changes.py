@@ -22,7 +22,8 @@ from changes import (
     with_sglang,
     with_transformers,
 )
-from harness import HERE, Server
+from harness import Server
+from testbed import ROOT
 
 WAYS = {
     "connector": ways_of_vllm.CONNECTOR.trials(),
@@ -41,7 +42,7 @@ def cells(ways):
 
 def documented():
     """Returns the cells of the table by way and change."""
-    lines = (HERE.parents[1] / "docs/concepts/identity.md").read_text().replace("**", "").splitlines()
+    lines = (ROOT / "docs/concepts/identity.md").read_text().replace("**", "").splitlines()
     rows = {row[0]: row[1:] for line in lines if (row := [cell.strip() for cell in line.split("|")[1:-1]])}
     return {
         (way, change): cell

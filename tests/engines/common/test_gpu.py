@@ -19,7 +19,7 @@ if ON_DEVICE:
     import fake_gpu  # noqa: F401
 
 pytestmark = pytest.mark.skipif(not ON_DEVICE, reason="KVKEEP_TEST_GPU is not set")
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 
 
 def program(path: str):

@@ -1,6 +1,6 @@
 """Runs tests of other projects on KVKeep without changes: LMCache's tests of L2 adapters, its `bench l2`, and vLLM's tests of a tier.
 
-The tests come from the source packages of the pinned releases, and are not in this repository. suites/ has a plug-in for each suite, with
+The tests come from the source packages of the pinned releases, and are not in this repository. support/suites has a plug-in for each suite, with
 the tests that do not pass.
 """
 
@@ -16,10 +16,9 @@ import sys
 from pathlib import Path
 
 import pytest
+from harness import HERE
 from kvkeep.connectors import versions
 from sources import KEPT, source_of
-
-HERE = Path(__file__).resolve().parent
 
 
 def run_suite(test: Path, plug_in: str, folder: Path, *path: Path, **environment: str) -> None:

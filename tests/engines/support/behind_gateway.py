@@ -8,7 +8,7 @@ from download import download
 from harness import free_port
 from services import Services
 
-sys.path.append(str(Path(__file__).parents[1] / "gateway"))
+sys.path.append(str(Path(__file__).parents[2] / "gateway"))
 
 from databases import Sqlite
 from programs import Gateway, Server, eventually

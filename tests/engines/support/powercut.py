@@ -15,7 +15,7 @@ WRITE, TRUNCATE, SYNC, CREATE, UNLINK, RENAME, MKDIR, RMDIR, DIRSYNC, UNSUPPORTE
 def shim(folder: Path) -> Path:
     """Path of the compiled shim."""
     library = folder / "powercut.so"
-    source = HERE.parent / "powercut" / "shim.c"
+    source = HERE.parents[1] / "powercut" / "shim.c"
     compiler = os.environ.get("CC", "cc")
     subprocess.run([compiler, "-shared", "-fPIC", "-O1", "-o", library, source], check=True)
     return library

@@ -12,7 +12,7 @@ import os
 from dataclasses import replace
 from random import Random
 
-import bench_pace
+import pace_rig
 import pytest
 from pace import measurements, published
 from pace.cases import CaseFailed
@@ -29,7 +29,7 @@ new_text = functools.partial(text, Random(0))
 
 @functools.cache
 def cases():
-    started = bench_pace.cases()
+    started = pace_rig.cases()
     atexit.register(started.close)
     return started
 

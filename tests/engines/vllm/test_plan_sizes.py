@@ -7,8 +7,8 @@ from concurrent.futures import ProcessPoolExecutor
 from dataclasses import replace
 from random import Random
 
-import bench_pace
 import declared_layers
+import pace_rig
 import pytest
 from kvkeep.connectors import versions
 from pace import planned
@@ -35,7 +35,7 @@ def h100(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def cases():
-    started = bench_pace.cases()
+    started = pace_rig.cases()
     yield started
     started.close()
 

@@ -12,7 +12,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import kvkeep
-from harness import HERE, Server
+from harness import Server
+from testbed import ROOT
 
 HIT, MISS, WRONG = "hit", "miss", "wrong"
 WARNED = "miss, warning"
@@ -66,7 +67,7 @@ def outcome(cached: int, is_right: bool) -> str:
 @functools.cache
 def released_package(shared: Path, release: str = RELEASE) -> Path:
     """Returns a folder for `sys.path` with the connectors of a release, above today's native module."""
-    archive = ["git", "-C", HERE.parents[1], "archive", f"{release}:python/kvkeep", "connectors"]
+    archive = ["git", "-C", ROOT, "archive", f"{release}:python/kvkeep", "connectors"]
     package = shared / f"released/{release}/kvkeep"
     with tarfile.open(fileobj=io.BytesIO(subprocess.run(archive, check=True, capture_output=True).stdout)) as files:
         files.extractall(package, filter="data")

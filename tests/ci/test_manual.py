@@ -9,8 +9,9 @@ from testbed.build import ROOT
 def test_every_link_has_a_target():
     broken_links = runpy.run_path(str(ROOT / "ops/dev/docs"))["broken_links"]
     pages = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")]
+    pages += [ROOT / folder / "README.md" for folder in ("kvstore", "bench", "tests")]
     assert pages
-    assert {page.name: links for page in pages if (links := broken_links(page))} == {}
+    assert {page: links for page in pages if (links := broken_links(page))} == {}
 
 
 def test_the_readme_names_the_tested_releases_of_the_engines():

@@ -1,5 +1,6 @@
 """Writes PDFs of one page from their operators."""
 
+import math
 import zlib
 
 from inputs import assemble
@@ -18,6 +19,18 @@ def form(content: str, resources: str = f"/Font << /F {HELVETICA} >>") -> str:
 
 def at(x: float, y: float, text: str) -> str:
     return f"BT /F 10 Tf {x} {y} Td [({text})] TJ ET\n"
+
+
+def turned(x: float, y: float, degrees: float, text: str) -> str:
+    cos = math.cos(math.radians(degrees))
+    sin = math.sin(math.radians(degrees))
+    return f"q {cos:f} {sin:f} {-sin:f} {cos:f} {x:f} {y:f} cm {at(0, 0, text)} Q\n"
+
+
+def grid(xs: list[float], ys: list[float]) -> str:
+    vertical = [f"{x} {ys[0]} m {x} {ys[-1]} l S\n" for x in xs]
+    horizontal = [f"{xs[0]} {y} {xs[-1] - xs[0]} 0.5 re f\n" for y in ys]
+    return "".join(vertical + horizontal)
 
 
 def composite(ordering: str = "Identity", encoding: str = "Identity-H", entries: str = "") -> str:

@@ -13,7 +13,7 @@ import openai
 import pytest
 from databases import Sqlite
 from inputs import about
-from pdfs import HELVETICA, at, composite, endless, form, page, stream, to_unicode
+from pdfs import HELVETICA, at, composite, endless, form, grid, page, stream, to_unicode, turned
 from programs import Gateway, Server, eventually, program
 from test_responses import MODEL, ask
 
@@ -36,6 +36,10 @@ def side_by_side(left, right):
     return "".join(at(50, 700 - 12 * n, left[n]) + at(220, 700 - 12 * n, right[n]) for n in range(len(left)))
 
 
+def raised(before, text, after=""):
+    return page(f"BT /F 10 Tf 50 700 Td ({before}) Tj /F 7 Tf 4 Ts ({text}) Tj /F 10 Tf 0 Ts ({after}) Tj ET")
+
+
 def field(y, entries):
     return f"<< /Subtype /Widget /FT /Tx /Rect [100 {y} 200 {y + 12}] {entries} >>"
 
@@ -47,6 +51,10 @@ def filled_in(catalog=""):
     return page(LABELS, drawn, entries=f"/Annots [{fields} {concealed}]", catalog=catalog)
 
 
+WRAPPED = side_by_side(["Cleaning of"], ["982"]) + at(50, 688, "the stairs")
+PRICES = side_by_side(["Tea", "Milk", "Rice"], ["1", "2", "3"])
+ADDRESSES = side_by_side(["Ada", "London"], ["Bob", "Paris"])
+ROUNDED = "45 680 m 195 680 l 198 680 200 682 200 685 c 200 712 l 40 712 l 40 685 l 40 682 42 680 45 680 c S "
 TEXTS = {
     "Chinese without a map": (page(at(50, 700, "\x03\xac\x03\xad"), font=composite("GB1")), "啊阿"),
     "GBK": (page(at(50, 700, "合同12".encode("gbk").decode("latin-1")), font=composite("GB1", "GBK-EUC-H")), "合同12"),
@@ -102,6 +110,66 @@ TEXTS = {
     "an amount drawn last": (
         page(at(50, 730, "Total") + LABELS + at(200, 730, "2,034")),
         "Total 2,034\n\nName\nCity",
+    ),
+    "a ruled cell": (page(grid([40, 210, 300], [680, 712]) + WRAPPED), "Cleaning of\nthe stairs\n982"),
+    "a ruled cell on a rotated page": (
+        page(grid([40, 210, 300], [680, 712]) + WRAPPED, entries="/Rotate 90"),
+        "Cleaning of\nthe stairs\n982",
+    ),
+    "ruled rows drawn by columns": (
+        page(
+            grid([40, 210, 300], [682, 696, 710])
+            + LABELS
+            + at(220, 700, "Ada")
+            + at(220, 686, "Rome")
+            + at(220, 640, "End")
+        ),
+        "Name Ada\nCity Rome\n\nEnd",
+    ),
+    "only the columns are ruled": (page(grid([40, 210, 300], [670, 712]) + PRICES), "Tea 1\nMilk 2\nRice 3"),
+    "labels outside the frame": (page(grid([210, 300], [673, 685, 697, 709]) + PRICES), "Tea 1\nMilk 2\nRice 3"),
+    "amounts outside the frame": (page(grid([40, 210], [670, 712]) + PRICES), "Tea 1\nMilk 2\nRice 3"),
+    "boxes side by side": (page("40 680 160 32 re 210 680 160 32 re S " + ADDRESSES), "Ada\nLondon\nBob\nParis"),
+    "a rounded box": (page(ROUNDED + ADDRESSES), "Ada\nLondon\nBob\nParis"),
+    "a clipping path is no box": (page("q 40 680 160 32 re W n Q 0 0 m 9 0 l S " + ADDRESSES), "Ada Bob\nLondon Paris"),
+    "a box beside a table": (
+        page("390 660 90 60 re S " + PRICES + at(400, 706, "Pay") + at(400, 670, "today")),
+        "Tea 1\nMilk 2\nRice 3\n\nPay\n\ntoday",
+    ),
+    "ruled panels": (
+        page(
+            "".join(at(x, y, TITLE) + f"{x} {y - 3} 250 0.5 re f " for y in (700, 686, 672) for x in (20, 320)),
+        ),
+        "\n".join([TITLE] * 3 + [""] + [TITLE] * 3),
+    ),
+    "staggered blocks": (
+        page(
+            "".join(at(400, y, "Bob") for y in (700, 688, 673, 658))
+            + "".join(at(50, y, "Ada") for y in (700, 685, 670, 655, 639))
+        ),
+        "\n".join(["Ada"] * 5 + [""] + ["Bob"] * 4),
+    ),
+    "a turned heading": (
+        page(grid([40, 210, 240], [670, 712, 760]) + turned(228, 716, 90, "Price") + PRICES),
+        "Price\n\nTea 1\nMilk 2\nRice 3",
+    ),
+    "curved text": (
+        page(
+            "".join(turned(50 + 7 * n, 700 - (n - 3) ** 2 / 2, 20 - 8 * n, letter) for n, letter in enumerate("ROUND"))
+        ),
+        "ROUND",
+    ),
+    "an exponent": (raised("10", "3", " m"), "10³ m"),
+    "a negative exponent": (raised("10", "-12"), "10⁻¹²"),
+    "a fractional exponent": (raised("10", "2.5"), "10^2.5"),
+    "an ordinal": (raised("1", "st"), "1st"),
+    "a footnote before a number": (raised("", "1", "2021 estimate"), "1 2021 estimate"),
+    "a compound": (page(at(50, 700, "Real-time or real-") + at(50, 688, "time")), "Real-time or real-\ntime"),
+    "a ligature mapped to one letter": (
+        page(
+            at(50, 700, "\1eld"), to_unicode("i"), font=renamed("1 /f_i").replace("/Type ", "/ToUnicode 5 0 R /Type ")
+        ),
+        "field",
     ),
     "a paragraph drawn twice": (page(2 * (at(50, 700, LEFT[0]) + at(50, 688, LEFT[1]))), "\n".join(LEFT[:2])),
     "printed in bands": (page(at(50, 700, "7) -278 (6") + at(50, 700, "7.6")), "7.6"),

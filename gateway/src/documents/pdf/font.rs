@@ -30,7 +30,7 @@ pub struct Font<'a> {
     /// Only a composite font has one.
     to_cid: Option<CMap>,
     to_unicode: Option<CMap>,
-    /// These two are loaded only if `to_unicode` lacks a code.
+    /// These two are loaded only if `to_unicode` leaves a code in doubt.
     encoding: OnceCell<Encoding>,
     collection: OnceCell<Option<CMap>>,
     /// Maps the first code of a range to its last code and its width.
@@ -92,7 +92,7 @@ impl<'a> Font<'a> {
     fn decode(&self, code: u32, cid: u32) -> Letter {
         let is_text = |text: &String| !text.contains(|letter: char| letter.is_control() && !letter.is_whitespace());
         let mapped = self.to_unicode.as_ref().and_then(|map| look_up(map, code)).filter(is_text);
-        let text = mapped.or_else(|| match &self.to_cid {
+        let text = mapped.map(|text| self.ligature(code, &text).unwrap_or(text)).or_else(|| match &self.to_cid {
             Some(map) => look_up(self.collection.get_or_init(|| collection(&self.dict, map)).as_ref()?, cid),
             None => self.encoding.get_or_init(|| Encoding::of(&self.dict)).text(code as u8),
         });
@@ -113,6 +113,16 @@ impl<'a> Font<'a> {
             _ => self.dict.get::<Dict<'_>>("FontDescriptor").and_then(|dict| dict.get("MissingWidth")).unwrap_or(0.),
         };
         Letter { text: as_typed(&text), width: width * self.unit }
+    }
+
+    /// Ghostscript maps a ligature to its last letter alone, but keeps the glyph's name.
+    fn ligature(&self, code: u32, mapped: &str) -> Option<String> {
+        if self.to_cid.is_some() || !matches!(mapped, "f" | "i" | "l" | "h" | "t") || mapped.as_bytes() == [code as u8]
+        {
+            return None;
+        }
+        let named = as_typed(&self.encoding.get_or_init(|| Encoding::of(&self.dict)).text(code as u8)?);
+        named.ends_with(mapped).then(|| named.to_string())
     }
 }
 

@@ -2,6 +2,7 @@
 //!
 //! Positions alone do not tell a table, which is read by rows, from columns of prose. The order of drawing usually does, so the best
 //! cut is the one that this order crosses least often. Positions overrule it where a cut would tear a cell, a row or a paragraph apart.
+//! Text that ruling lines enclose is cut out as a whole before it is divided.
 
 use std::cmp::Reverse;
 use std::ops::Range;
@@ -9,17 +10,19 @@ use std::ops::Range;
 use kurbo::Rect;
 
 use super::line::{self, Glyph};
+use super::rules::Rules;
+use super::span::{MAX_LINE_SPACING, MIN_PROSE_WIDTH, Span, bounds};
+use super::{blocks, direction, hyphens};
 
 /// These are multiples of the font size.
 const COLUMN_GAP: f64 = 0.8;
 const MIN_GUTTER: f64 = 0.4;
-const MAX_LINE_SPACING: f64 = 1.7;
-const MIN_PROSE_WIDTH: f64 = 8.;
-const IDEOGRAPH_ASCENT: f64 = 0.88;
+const MIN_CELL_GAP: f64 = 0.15;
 const MAX_INDENT: f64 = 3.;
 /// A narrower strip lies between the staggered lines of neighbouring cells.
 const MIN_ROW_GAP: f64 = 0.3;
 const SECTION_GAP: f64 = 1.5;
+const PANEL_GAP: f64 = 5.;
 
 /// Widths count as equal from this ratio on.
 const SIMILAR: f64 = 0.8;
@@ -28,50 +31,11 @@ const MIN_LINES: usize = 4;
 /// Tearing text apart costs as much as crossing a cut there and back.
 const TEAR: usize = 2;
 
-/// Glyphs that were drawn one after the other, close together on a line.
-#[derive(Clone, Copy)]
-struct Span<'a> {
-    glyphs: &'a [Glyph],
-    /// A glyph of the main text, rather than an index.
-    typical: &'a Glyph,
-    area: Rect,
-    is_number: bool,
-}
-
-impl<'a> Span<'a> {
-    fn new(glyphs: &'a [Glyph]) -> Option<Self> {
-        let visible = || glyphs.iter().filter(|glyph| !glyph.is_space());
-        let typical = visible().max_by(|one, other| one.size.total_cmp(&other.size))?;
-        let areas =
-            visible().map(|glyph| Rect::new(glyph.left, typical.base - 0.6 * typical.size, glyph.right, typical.base));
-        let count = |is_kind: fn(char) -> bool| glyphs.iter().filter(|glyph| glyph.text.starts_with(is_kind)).count();
-        let is_number = count(char::is_numeric) > count(char::is_alphabetic);
-        Some(Self { glyphs, typical, area: areas.reduce(|all, area| all.union(area))?, is_number })
-    }
-
-    fn ends_with(&self, marks: &[char]) -> bool {
-        self.glyphs.iter().rfind(|glyph| !glyph.is_space()).is_some_and(|glyph| glyph.text.ends_with(marks))
-    }
-
-    /// Whether a sentence seems to continue in `next`.
-    fn wraps_into(&self, next: &Self) -> bool {
-        self.flows_into(next)
-            && !self.is_number
-            && !self.ends_with(&['.', ';', '。'])
-            && next.glyphs[0].text.starts_with(|letter: char| letter.is_alphabetic() && !letter.is_uppercase())
-    }
-
-    /// Whether `next` is the following line of the same paragraph.
-    fn flows_into(&self, next: &Self) -> bool {
-        let shared = self.area.x1.min(next.area.x1) - self.area.x0.max(next.area.x0);
-        shared > MIN_PROSE_WIDTH * self.typical.size
-            && (0.0..MAX_LINE_SPACING * self.typical.size).contains(&(next.area.y1 - self.area.y1))
-    }
-}
-
 /// An empty strip across a region.
 #[derive(Clone, Copy)]
 struct Cut {
+    start: f64,
+    /// Where it ends.
     position: f64,
     /// A multiple of the font size.
     width: f64,
@@ -80,37 +44,68 @@ struct Cut {
     paragraphs: usize,
 }
 
-pub fn text_of(mut glyphs: Vec<Glyph>) -> String {
-    turn_vertical_writing(&mut glyphs);
+pub fn text_of(mut glyphs: Vec<Glyph>, strokes: &[Rect]) -> String {
+    direction::turn_vertical_writing(&mut glyphs);
+    if glyphs.iter().any(|glyph| glyph.degrees != glyphs[0].degrees) {
+        direction::straighten_curves(&mut glyphs);
+        glyphs = with_upright_cells(&glyphs, strokes);
+    }
     glyphs.sort_by_key(|glyph| glyph.degrees);
     let mut directions: Vec<_> = glyphs.chunk_by(|one, next| one.degrees == next.degrees).collect();
     directions.sort_by_key(|glyphs| Reverse(glyphs.len()));
-    let mut text = String::new();
-    for glyphs in directions {
-        let glyphs = line::without_overprints(glyphs);
-        let is_right_to_left = line::is_right_to_left(&glyphs);
-        let continues = |one: &Glyph, next: &Glyph| {
-            one.is_level_with(next)
-                && one.gap_to(next).max(next.gap_to(one)) < COLUMN_GAP
-                && !(one.is_space() && next.is_space())
-        };
-        let spans = in_order(glyphs.chunk_by(continues).filter_map(Span::new).collect(), is_right_to_left);
-        let mut above = f64::MIN;
-        for spans in spans.chunk_by(|one, next| one.typical.is_level_with(next.typical)) {
-            let line = text_of_line(spans, is_right_to_left);
-            let Glyph { base, size, .. } = spans[0].typical;
-            let is_next = (0.0..2. * MAX_LINE_SPACING * size).contains(&(base - above));
-            if is_next
-                && line.starts_with(char::is_lowercase)
-                && text.strip_suffix('-').is_some_and(|rest| rest.ends_with(char::is_alphabetic))
-            {
-                text.pop();
-            } else {
-                text += if (base - above).abs() < MAX_LINE_SPACING * size { "\n" } else { "\n\n" };
+    directions.iter().map(|glyphs| text_of_direction(glyphs, &Rules::new(strokes, glyphs[0].degrees))).collect()
+}
+
+/// Replaces each turned heading of a ruled table by one upright glyph, so that it is read in its row.
+fn with_upright_cells(glyphs: &[Glyph], strokes: &[Rect]) -> Vec<Glyph> {
+    let count = |degrees: &u16| glyphs.iter().filter(|glyph| glyph.degrees == *degrees).count();
+    let degrees = [270, 180, 90, 0].into_iter().max_by_key(count).unwrap_or(0);
+    let rules = Rules::new(strokes, degrees);
+    let cell_of = |glyph: &Glyph| (glyph.degrees != degrees).then(|| rules.cell_at(glyph.middle(degrees))).flatten();
+    let has_upright_text = |area: Rect| {
+        glyphs.iter().any(|glyph| glyph.degrees == degrees && area.contains(glyph.middle(degrees)) && !glyph.is_space())
+    };
+    let mut upright = Vec::with_capacity(glyphs.len());
+    for run in glyphs.chunk_by(|one, next| one.degrees == next.degrees && cell_of(one) == cell_of(next)) {
+        match cell_of(&run[0]).filter(|cell| has_upright_text(cell.table) && !has_upright_text(cell.area)) {
+            Some(cell) if !run.iter().all(Glyph::is_space) => {
+                let text = text_of_direction(run, &Rules::default()).trim().into();
+                let (left, base) = cell.area.center().into();
+                upright.push(Glyph { text, degrees, left, right: left + 0.1 * run[0].size, base, ..run[0].clone() });
             }
-            text += &line;
-            above = *base;
+            _ => upright.extend_from_slice(run),
         }
+    }
+    upright
+}
+
+fn text_of_direction(glyphs: &[Glyph], rules: &Rules) -> String {
+    let glyphs = line::without_overprints(glyphs);
+    let is_right_to_left = line::is_right_to_left(&glyphs);
+    let continues = |one: &Glyph, next: &Glyph| {
+        one.is_level_with(next)
+            && one.gap_to(next).max(next.gap_to(one)) < COLUMN_GAP
+            && !(one.is_space() && next.is_space())
+            && !(one.gap_to(next) > MIN_CELL_GAP && rules.separate(one.right, next.left, one.middle(one.degrees).y))
+    };
+    let spans = in_order(glyphs.chunk_by(continues).filter_map(Span::new).collect(), rules, is_right_to_left);
+    let mut text = String::new();
+    let mut above = f64::MIN;
+    for spans in spans.chunk_by(|one, next| one.typical.is_level_with(next.typical)) {
+        let line = text_of_line(spans, is_right_to_left);
+        let Glyph { base, size, .. } = spans[0].typical;
+        let is_next = (0.0..2. * MAX_LINE_SPACING * size).contains(&(base - above));
+        if is_next
+            && line.starts_with(char::is_lowercase)
+            && text.strip_suffix('-').is_some_and(|rest| rest.ends_with(char::is_alphabetic))
+        {
+            text.pop();
+            text.push(hyphens::BREAK);
+        } else {
+            text += if (base - above).abs() < MAX_LINE_SPACING * size { "\n" } else { "\n\n" };
+        }
+        text += &line;
+        above = *base;
     }
     text
 }
@@ -127,45 +122,16 @@ fn text_of_line(spans: &[Span<'_>], is_right_to_left: bool) -> String {
     join(spans)
 }
 
-/// Many programs write Chinese and Japanese vertically by placing each glyph of a horizontal font below the last.
-fn turn_vertical_writing(glyphs: &mut [Glyph]) {
-    let is_below = |one: &Glyph, next: &Glyph| {
-        one.degrees == next.degrees
-            && (next.left - one.left).abs() < 0.7 * one.size
-            && (0.3..MAX_LINE_SPACING).contains(&((next.base - one.base) / one.size))
-    };
-    let is_ideograph = |glyph: &Glyph| glyph.text.starts_with(|letter| ('\u{3000}'..='\u{9fff}').contains(&letter));
-    let stacked: Vec<_> =
-        glyphs.array_windows().filter(|[one, next]| is_below(one, next) && is_ideograph(one)).collect();
-    if 2 * stacked.len() <= glyphs.len() {
-        return;
-    }
-    let upright = stacked[stacked.len() / 2][0].degrees;
-    let is_beside = |one: &Glyph, next: &Glyph| {
-        one.degrees == next.degrees && one.is_level_with(next) && one.gap_to(next).abs() < MIN_ROW_GAP
-    };
-    for run in glyphs.chunk_by_mut(|one, next| is_below(one, next) || is_beside(one, next)) {
-        // Punctuation from a vertical font can leave a glyph on its own.
-        let is_single = matches!(run, [glyph] if is_ideograph(glyph));
-        for column in
-            run.chunk_by_mut(is_below).filter(|each| each[0].degrees == upright && (is_single || each.len() > 1))
-        {
-            let base = -column[0].left.midpoint(column[0].right);
-            for glyph in column {
-                glyph.degrees = (upright + 90) % 360;
-                glyph.left = glyph.base - IDEOGRAPH_ASCENT * glyph.size;
-                glyph.right = glyph.left + glyph.size;
-                glyph.base = base;
-            }
-        }
-    }
-}
-
-fn in_order(spans: Vec<Span<'_>>, is_right_to_left: bool) -> Vec<Span<'_>> {
+fn in_order<'a>(spans: Vec<Span<'a>>, rules: &Rules, is_right_to_left: bool) -> Vec<Span<'a>> {
+    let blocks = blocks::find(&spans, rules);
     let mut ordered = Vec::with_capacity(spans.len());
     let mut regions = vec![spans];
     while let Some(region) = regions.pop() {
-        match divide(&region, is_right_to_left) {
+        let area = bounds(region.iter()).unwrap_or_default();
+        let inner: Vec<_> =
+            blocks.iter().copied().filter(|block| area.contains_rect(*block) && area != *block).collect();
+        let divide = |blocks| divide(&region, blocks, rules, is_right_to_left);
+        match divide(&inner).or_else(|| divide(&[])) {
             Some(parts) => regions.extend(parts.into_iter().rev()),
             None => ordered.extend(region),
         }
@@ -173,14 +139,31 @@ fn in_order(spans: Vec<Span<'_>>, is_right_to_left: bool) -> Vec<Span<'_>> {
     ordered
 }
 
-/// Each part keeps the order of drawing.
-fn divide<'a>(region: &[Span<'a>], is_right_to_left: bool) -> Option<Vec<Vec<Span<'a>>>> {
+/// Each part keeps the order of drawing, and no cut runs through one of the `blocks`.
+fn divide<'a>(
+    region: &[Span<'a>],
+    blocks: &[Rect],
+    rules: &Rules,
+    is_right_to_left: bool,
+) -> Option<Vec<Vec<Span<'a>>>> {
     let across =
         |span: &Span<'_>| if is_right_to_left { (-span.area.x1, -span.area.x0) } else { (span.area.x0, span.area.x1) };
     let mut rows = cuts(region, down, 0.);
     let mut columns = cuts(region, across, MIN_GUTTER);
+    rows.retain(|cut| !blocks.iter().any(|block| block.y0 < cut.position && cut.position < block.y1));
+    let sign = if is_right_to_left { -1. } else { 1. };
+    columns.retain(|cut| !blocks.iter().any(|block| block.x0 < sign * cut.position && sign * cut.position < block.x1));
     if rows.is_empty() {
-        return (!columns.is_empty()).then(|| split(region, &best(columns), across));
+        let borders = match blocks.iter().max_by(|one, other| one.height().total_cmp(&other.height())) {
+            Some(tallest) => borders_beside(*tallest, &columns, rules, sign),
+            None => best(columns),
+        };
+        return (!borders.is_empty()).then(|| split(region, &borders, across));
+    }
+    let mut halves = columns.iter().filter(|cut| cut.width > SECTION_GAP).map(|cut| split(region, &[*cut], across));
+    if let Some(panels) = halves.find(|halves| are_panels(halves, rules)) {
+        let ends: Vec<_> = rows.iter().copied().filter(|cut| cut.width > PANEL_GAP).collect();
+        return Some(if ends.is_empty() { panels } else { split(region, &ends, down) });
     }
     let parts = split(region, &columns, across);
     if rows.len() > 1 && rows.iter().any(|cut| cut.width < MIN_ROW_GAP) {
@@ -234,10 +217,6 @@ fn down(span: &Span<'_>) -> (f64, f64) {
     (span.area.y0, span.area.y1)
 }
 
-fn bounds<'a>(spans: impl Iterator<Item = &'a Span<'a>>) -> Option<Rect> {
-    spans.map(|span| span.area).reduce(|all, area| all.union(area))
-}
-
 /// Parts columns of prose from the headings and tables that reach across their gutter, which is sought in these `percents` of the width.
 fn around_columns<'a>(region: &[Span<'a>], rows: &[Cut], percents: Range<u8>) -> Option<Vec<Vec<Span<'a>>>> {
     let area = bounds(region.iter()).filter(|_| region.len() > rows.len() + MIN_LINES)?;
@@ -257,6 +236,27 @@ fn around_columns<'a>(region: &[Span<'a>], rows: &[Cut], percents: Range<u8>) ->
         gutter(&columns, split(section, &columns, across)).is_some_and(|cut| cut.cost > 1 + TEAR)
     };
     Some(split(region, &borders, down)).filter(|sections| sections.iter().any(has_columns))
+}
+
+/// Returns the cuts next to a block and along ruling lines. Others could tear up the rows of the text beside it.
+fn borders_beside(block: Rect, columns: &[Cut], rules: &Rules, sign: f64) -> Vec<Cut> {
+    let next = part_of(columns, sign * block.center().x);
+    let is_border = |(index, cut): &(usize, &Cut)| {
+        let [one, other] = [sign * cut.start, sign * cut.position];
+        [*index, index + 1].contains(&next) || rules.separate(one.min(other), one.max(other), block.center().y)
+    };
+    columns.iter().enumerate().filter(is_border).map(|(_, cut)| *cut).collect()
+}
+
+/// Whether both halves of a region are ruled across their own width, and no line connects them.
+fn are_panels(halves: &[Vec<Span<'_>>], rules: &Rules) -> bool {
+    let [Some(one), Some(other)] = [0, 1].map(|index| bounds(halves[index].iter())) else { return false };
+    let is_panel = |own: Rect, other: Rect| {
+        own.width() > (2. * MIN_PROSE_WIDTH * halves[0][0].typical.size).max(SIMILAR * other.width())
+            && rules.crossing(own).filter(|(left, right)| right - left > SIMILAR * own.width()).count() > 1
+            && rules.crossing(own).all(|(left, right)| right < other.x0 || left > other.x1)
+    };
+    is_panel(one, other) && is_panel(other, one)
 }
 
 /// Recognizes a row of a table in which short cells are centred beside wrapped ones.
@@ -343,9 +343,12 @@ fn weigh_alignment(cuts: &mut [Cut], rows: &[Cut], region: &[Span<'_>], across: 
         let after = lines.iter().filter(|line| line.end >= cut.position).count();
         let shared = (before + after).saturating_sub(lines.len());
         let fewer = before.min(after);
+        let is_staggered = fewer >= MIN_LINES && 2 * shared <= fewer;
         if (count > 1 || has_sections) && 2 * count >= fewer {
             cut.cost += TEAR * count;
-        } else if fewer >= MIN_LINES && 2 * shared <= fewer && clear_rows + 1 < fewer && cut.width > SECTION_GAP {
+        } else if is_staggered && shared > 0 && !has_sections && cut.cost <= 1 && cut.width > PANEL_GAP {
+            cut.cost = 0;
+        } else if is_staggered && clear_rows + 1 < fewer && cut.width > SECTION_GAP {
             cut.cost = cut.cost.min(2);
         }
     }
@@ -369,6 +372,7 @@ fn cuts(region: &[Span<'_>], extent: impl Fn(&Span<'_>) -> (f64, f64), min_width
         reached = reached.max(*start).max(*end);
         if *position > reached + min_width * size {
             cuts.push(Cut {
+                start: reached,
                 position: *position,
                 width: (position - reached) / size.min(*before),
                 cost: 0,

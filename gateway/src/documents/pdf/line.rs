@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use kurbo::{Point, Vec2};
+use kurbo::{Affine, Point, Vec2};
 use unicode_bidi::{BidiClass, Level, ParagraphBidiInfo, bidi_class};
 use unicode_normalization::UnicodeNormalization as _;
 use unicode_normalization::char::is_combining_mark;
@@ -16,6 +16,9 @@ const OVERPRINT: f64 = 0.1;
 const MAX_OVERPRINTS: usize = 32;
 /// Directions are rounded to this many degrees, so that the skewed lines of a scan stay together.
 const ANGLE_STEP: f64 = 15.;
+/// An exponent is at most this large, and at least this far above the baseline.
+const EXPONENT_SIZE: f64 = 0.9;
+const EXPONENT_RISE: f64 = 0.15;
 /// TeX draws accents as glyphs of their own.
 const ACCENTS: [(&str, char); 13] = [
     ("`", '\u{300}'),
@@ -68,6 +71,17 @@ impl Glyph {
         Self { left: self.left.min(other.left), right: self.right.max(other.right), ..self }
     }
 
+    /// Returns the point at `x` and `height` above the baseline, in the coordinates of another direction.
+    pub fn place(&self, x: f64, height: f64, degrees: u16) -> Point {
+        let point = Point::new(x, self.base - height);
+        let angle = f64::from(self.degrees) - f64::from(degrees);
+        if degrees == self.degrees { point } else { Affine::rotate(angle.to_radians()) * point }
+    }
+
+    pub fn middle(&self, degrees: u16) -> Point {
+        self.place(self.left.midpoint(self.right), 0.3 * self.size, degrees)
+    }
+
     pub fn is_space(&self) -> bool {
         !self.text.is_empty() && self.text.bytes().all(|byte| byte == b' ')
     }
@@ -78,6 +92,10 @@ impl Glyph {
 
     pub fn gap_to(&self, next: &Self) -> f64 {
         (next.left - self.right) / self.size.max(next.size)
+    }
+
+    fn is_raised_above(&self, other: &Self) -> bool {
+        self.size < EXPONENT_SIZE * other.size && other.base - self.base > EXPONENT_RISE * other.size
     }
 
     fn is_mark(&self) -> bool {
@@ -112,9 +130,10 @@ pub fn text_of(glyphs: Vec<Glyph>, is_page_right_to_left: bool) -> String {
         glyphs.chunk_by(|one, next| next.left >= one.left && (-0.5..0.2).contains(&one.gap_to(next))).collect();
     runs.retain(|run| run.iter().any(|glyph| !glyph.is_space()));
     runs.sort_by(|one, other| one[0].left.total_cmp(&other[0].left));
-    let sorted: Vec<_> = runs.into_iter().flatten().collect();
+    let mut sorted = runs.concat();
+    mark_exponents(&mut sorted);
     let mut parts = Vec::with_capacity(2 * sorted.len());
-    let is_close = |one: &&Glyph, next: &&Glyph| {
+    let is_close = |one: &Glyph, next: &Glyph| {
         one.is_filled_in == next.is_filled_in
             && !one.is_space()
             && !next.is_space()
@@ -125,7 +144,12 @@ pub fn text_of(glyphs: Vec<Glyph>, is_page_right_to_left: bool) -> String {
         parts.extend([" ", &*phrase[0].text]);
         for [one, next] in phrase.array_windows() {
             let is_index = (one.base - next.base).abs() > 0.1 * one.size;
-            parts.extend((one.gap_to(next) > if is_index { INDEX_GAP } else { word_gap }).then_some(" "));
+            let follows_note_mark = one.is_raised_above(next)
+                && one.text.ends_with(char::is_numeric)
+                && next.text.starts_with(|letter: char| letter.is_ascii_alphanumeric());
+            parts.extend(
+                (follows_note_mark || one.gap_to(next) > if is_index { INDEX_GAP } else { word_gap }).then_some(" "),
+            );
             parts.push(&next.text);
         }
     }
@@ -135,8 +159,31 @@ pub fn text_of(glyphs: Vec<Glyph>, is_page_right_to_left: bool) -> String {
     parts.concat().trim().to_owned()
 }
 
+/// Keeps raised digits from becoming part of the number before them, which would turn 10³ into 103.
+fn mark_exponents(glyphs: &mut [Glyph]) {
+    let superscript = |letter| "0123456789+-−–".chars().zip("⁰¹²³⁴⁵⁶⁷⁸⁹⁺⁻⁻⁻".chars()).find(|pair| pair.0 == letter);
+    let raised =
+        |glyph: &Glyph| glyph.text.chars().map(|letter| Some(superscript(letter)?.1)).collect::<Option<String>>();
+    for index in 1..glyphs.len() {
+        let (before, after) = glyphs.split_at_mut(index);
+        let digit = &before[index - 1];
+        if !digit.text.ends_with(|letter: char| letter.is_ascii_digit()) {
+            continue;
+        }
+        let is_raised = |(next, one): &(&Glyph, &Glyph)| {
+            next.is_raised_above(digit) && one.gap_to(next) < 2. * WORD_GAP && !next.is_space()
+        };
+        let length = after.iter().zip([digit].into_iter().chain(&*after)).take_while(is_raised).count();
+        match after[..length].iter().map(raised).collect::<Option<Vec<_>>>() {
+            Some(texts) => after.iter_mut().zip(texts).for_each(|(glyph, text)| glyph.text = text.into()),
+            None if raised(&after[0]).is_some() => after[0].text = format!("^{}", after[0].text).into(),
+            None => {}
+        }
+    }
+}
+
 /// Even gaps between all letters are letter spacing. Between digits, they could be the cells of a table.
-fn word_gap(phrase: &[&Glyph]) -> f64 {
+fn word_gap(phrase: &[Glyph]) -> f64 {
     let smallest = phrase.array_windows().map(|[one, next]| one.gap_to(next)).fold(f64::MAX, f64::min);
     let is_word =
         || phrase.array_windows::<2>().any(|pair| pair.iter().all(|glyph| glyph.text.starts_with(char::is_alphabetic)));

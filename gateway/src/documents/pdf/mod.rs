@@ -2,12 +2,17 @@
 //!
 //! `hayro` parses the file. [`page`] places the glyphs, [`font`] finds their characters, and [`layout`] puts them in reading order.
 
+mod blocks;
+mod direction;
 mod encoding;
 mod font;
+mod hyphens;
 mod layout;
 mod line;
 mod objects;
 mod page;
+mod rules;
+mod span;
 
 use std::char::REPLACEMENT_CHARACTER;
 
@@ -36,10 +41,10 @@ pub fn text_of(bytes: Vec<u8>) -> Result<String, String> {
     let mut interpreter = page::Interpreter::new(&catalog);
     let mut pages = Vec::with_capacity(count);
     for (number, page) in (1..).zip(pdf.pages().iter()) {
-        let glyphs = interpreter.glyphs_of(page).ok_or_else(|| {
+        let (glyphs, strokes) = interpreter.draw(page).ok_or_else(|| {
             format!("is a PDF whose fonts or structure are damaged on page {number}. Export it again")
         })?;
-        pages.push(layout::text_of(glyphs));
+        pages.push(layout::text_of(glyphs, &strokes));
     }
     check_characters(&pages)?;
     let pages: Vec<_> =
@@ -48,7 +53,7 @@ pub fn text_of(bytes: Vec<u8>) -> Result<String, String> {
     if 2 * empty > count {
         return Err(format!("has no text on {empty} of {count} pages, so it is probably a scan. Run OCR on it first"));
     }
-    Ok(pages.join("\n\n"))
+    Ok(hyphens::resolve(&pages.join("\n\n")))
 }
 
 fn check_characters(pages: &[String]) -> Result<(), String> {
@@ -71,7 +76,7 @@ fn unreadable(page: &str) -> usize {
     if unknown == 0 || unknown > page.matches(char::is_alphanumeric).count() {
         return unknown;
     }
-    let words = page.split(|letter: char| !letter.is_alphanumeric() && !is_unknown(letter));
+    let words = page.split(|letter: char| !letter.is_alphanumeric() && !is_unknown(letter) && letter != hyphens::BREAK);
     let lost = |word: &str| {
         let first = word.chars().next().filter(|letter| font::is_private(*letter));
         let word = word.trim_start_matches(first.as_slice());

@@ -1,4 +1,4 @@
-//! Runs the text operators of a page, of its forms and of its annotations.
+//! Runs the operators of a page, of its forms and of its annotations.
 
 use std::collections::{HashMap, HashSet};
 use std::rc::Rc;
@@ -13,6 +13,7 @@ use super::encoding::name;
 use super::font::{Font, as_typed};
 use super::line::Glyph;
 use super::objects::{self, MAX_DEPTH};
+use super::rules::Pen;
 
 /// The flags `Hidden` and `NoView` of an annotation.
 const INVISIBLE: u32 = 1 << 1 | 1 << 5;
@@ -67,6 +68,7 @@ pub struct Interpreter<'a> {
     open_forms: Vec<ObjectIdentifier>,
     paper: Rect,
     glyphs: Vec<Glyph>,
+    pen: Pen,
 }
 
 impl<'a> Interpreter<'a> {
@@ -80,11 +82,14 @@ impl<'a> Interpreter<'a> {
         }
     }
 
-    pub fn glyphs_of(&mut self, page: &Page<'a>) -> Option<Vec<Glyph>> {
+    /// Returns the glyphs and the straight lines of a page.
+    pub fn draw(&mut self, page: &Page<'a>) -> Option<(Vec<Glyph>, Vec<Rect>)> {
+        self.pen = Pen::default();
         let transform = Affine::new(page.initial_transform(true).as_coeffs());
         let paper = page.media_box();
         self.paper = transform.transform_rect_bbox(Rect::new(paper.x0, paper.y0, paper.x1, paper.y1));
         self.run(&objects::contents(page)?, &[page.resources()], State::new(transform))?;
+        let strokes = std::mem::take(&mut self.pen.strokes);
         let printed = self.glyphs.len();
         for annotation in page.raw().get::<Array<'_>>("Annots").iter().flat_map(Array::filter_iter::<Dict<'_>>) {
             if annotation.get("F").unwrap_or(0_u32) & INVISIBLE == 0
@@ -100,7 +105,7 @@ impl<'a> Interpreter<'a> {
             }
         }
         self.glyphs[printed..].iter_mut().for_each(|glyph| glyph.is_filled_in = true);
-        Some(std::mem::take(&mut self.glyphs))
+        Some((std::mem::take(&mut self.glyphs), strokes))
     }
 
     /// Returns `None` if that yields no text.
@@ -207,7 +212,7 @@ impl<'a> Interpreter<'a> {
                         self.glyphs.extend(whole.filter(|_| !text.is_empty()).map(|whole| Glyph { text, ..whole }));
                     }
                 }
-                _ => {}
+                other => self.pen.run(&other, state.transform),
             }
         }
         Some(())

@@ -40,6 +40,10 @@ def raised(before, text, after=""):
     return page(f"BT /F 10 Tf 50 700 Td ({before}) Tj /F 7 Tf 4 Ts ({text}) Tj /F 10 Tf 0 Ts ({after}) Tj ET")
 
 
+def sized(size, x, y, text):
+    return at(x, y, text).replace("/F 10", f"/F {size}")
+
+
 def field(y, entries):
     return f"<< /Subtype /Widget /FT /Tx /Rect [100 {y} 200 {y + 12}] {entries} >>"
 
@@ -170,6 +174,70 @@ TEXTS = {
             at(50, 700, "\1eld"), to_unicode("i"), font=renamed("1 /f_i").replace("/Type ", "/ToUnicode 5 0 R /Type ")
         ),
         "field",
+    ),
+    "a compound of known words": (
+        page(at(50, 700, "based on a market, market-") + at(50, 688, "based")),
+        "based on a market, market-\nbased",
+    ),
+    "a document that divides no words": (
+        page("".join(at(50, 700 - 12 * n, line) for n, line in enumerate(["in-", "depth", *PROSE * 8]))),
+        "\n".join(["in-", "depth", *PROSE * 8]),
+    ),
+    "a mirrored page": (page("-1 0 0 1 612 0 cm " + ROWS), "West 7 80 9\nEast 1 23 4"),
+    "a page drawn from the bottom": (page(at(50, 686, "City") + at(50, 700, "Name")), "Name\nCity"),
+    "a letter as a note mark": (raised("", "a", "School"), "a School"),
+    "a drop cap": (page(sized(30, 50, 688, "T") + at(69, 700, "his is") + at(69, 688, "the end")), "This is\nthe end"),
+    "letters at equal steps": (
+        page("".join(at(50 + 6 * n, 700, letter) for n, letter in enumerate("filing list"))),
+        "filing list",
+    ),
+    "words that happen to have equal steps": (page(at(50, 700, "hot) -278 (and")), "hot and"),
+    "a leader": (
+        page(f"{at(50, 700, 'Tea')} /Span << /ActualText <FEFFFFFDFFFDFFFD> >> BDC {at(70, 700, '...')} EMC"),
+        "Tea ...",
+    ),
+    "a fraction": (
+        page(at(50, 700, "y =") + at(68, 707, "a + b") + "68 702.3 23 0.4 re f " + at(77, 693, "2")),
+        "y = (a + b)/2",
+    ),
+    "a sum is no fraction": (page(at(68, 707, "12") + "68 702.3 12 0.4 re f " + at(68, 693, "34")), "12\n34"),
+    "stacked indices": (page(at(50, 700, "x") + sized(7, 55, 705, "2") + sized(7, 55, 697, "1")), "x1^2"),
+    "a cell merged over rows": (
+        page(
+            grid([5, 40, 210, 300], [673, 709])
+            + grid([40, 300], [685, 697])
+            + side_by_side(["Tea", "Milk"], ["1", "2"])
+            + at(10, 688, "Food")
+            + at(50, 676, "Rice) -15000 (3")
+        ),
+        "Food\nTea 1\nMilk 2\nRice 3",
+    ),
+    "a heading merged over columns": (
+        page(
+            grid([40, 100, 300], [680, 712])
+            + grid([100, 200, 300], [680, 696])
+            + at(50, 694, "Town")
+            + at(110, 684, "2020")
+            + at(185, 700, "Sales")
+            + at(260, 684, "2021")
+        ),
+        "Town\nSales\n2020 2021",
+    ),
+    "a title drawn between its columns": (
+        page(LABELS + sized(14, 200, 715, "Guests") + at(400, 700, "Ada") + at(400, 686, "Rome")),
+        "Guests\nName\nCity\nAda\nRome",
+    ),
+    "underlined headings": (
+        page(LABELS + "50 696 200 0.5 re f " + at(220, 700, "Ada") + at(220, 686, "Rome")),
+        "Name Ada\nCity Rome",
+    ),
+    "addresses drawn line by line": (
+        page("".join(at(50, 700 - 14 * n, "Ada") + at(400, 696 - 14 * n, "Bob") for n in range(4))),
+        "\n".join(["Ada"] * 4 + [""] + ["Bob"] * 4),
+    ),
+    "a tab in the margin": (
+        page(grid([5, 40, 300], [50, 750]) + turned(25, 600, 90, "Tab") + PRICES + at(50, 60, "End")),
+        "Tea 1\nMilk 2\nRice 3\n\nEnd\n\nTab",
     ),
     "a paragraph drawn twice": (page(2 * (at(50, 700, LEFT[0]) + at(50, 688, LEFT[1]))), "\n".join(LEFT[:2])),
     "printed in bands": (page(at(50, 700, "7) -278 (6") + at(50, 700, "7.6")), "7.6"),

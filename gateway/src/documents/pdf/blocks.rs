@@ -2,21 +2,15 @@
 
 use kurbo::Rect;
 
-use super::rules::{Cell, Rules, TOLERANCE};
+use super::rules::{Cell, TOLERANCE};
 use super::span::{Span, bounds};
 
 /// Baselines match within this fraction of the font size.
 const ALIGNED: f64 = 0.3;
-/// The search takes quadratic time, so a page with more spans is ordered without its lines.
-const MAX_SPANS: usize = 10_000;
 
 /// Returns the bounds of each block's text. Blocks can contain each other.
-pub fn find(spans: &[Span<'_>], rules: &Rules) -> Vec<Rect> {
-    if spans.len() > MAX_SPANS {
-        return Vec::new();
-    }
-    let cells: Vec<_> = spans.iter().map(|span| rules.cell_at(span.area.center())).collect();
-    let mut enclosed: Vec<_> = cells.iter().zip(spans).filter_map(|(cell, span)| Some(((*cell)?, span))).collect();
+pub fn find(spans: &[Span<'_>]) -> Vec<Rect> {
+    let mut enclosed: Vec<_> = spans.iter().filter_map(|span| Some((*span.cell?, span))).collect();
     let tables = distinct(enclosed.iter().map(|(cell, _)| cell.table).collect());
     enclosed.sort_by_key(|(cell, _)| key(&cell.table));
     for part in enclosed.chunk_by_mut(|one, next| one.0.table == next.0.table) {
@@ -24,7 +18,7 @@ pub fn find(spans: &[Span<'_>], rules: &Rules) -> Vec<Rect> {
         let seen = part[0].0.table;
         let wholes = tables.iter().filter(|table| table.overlaps(seen) && (table.y1 - seen.y1).abs() < TOLERANCE);
         let frame = wholes.fold(seen, |all, table| all.union(*table));
-        let table = with_labels(frame, spans, &cells);
+        let table = with_labels(frame, spans);
         for (cell, _) in part {
             cell.table = table;
             if cell.row.x0 < frame.x0 + TOLERANCE {
@@ -55,14 +49,14 @@ pub fn find(spans: &[Span<'_>], rules: &Rules) -> Vec<Rect> {
 }
 
 /// Forms and charts often leave the labels or the amounts of their rows outside the frame.
-fn with_labels(frame: Rect, spans: &[Span<'_>], cells: &[Option<Cell>]) -> Rect {
-    let beside = spans.iter().zip(cells).filter(|(span, cell)| {
+fn with_labels(frame: Rect, spans: &[Span<'_>]) -> Rect {
+    let beside = spans.iter().filter(|span| {
         (span.area.center().x < frame.x0 || span.is_number && span.area.center().x > frame.x1)
             && (frame.y0..frame.y1).contains(&span.area.y1)
-            && cell.is_none_or(|cell| cell.area.contains_rect(frame))
+            && span.cell.is_none_or(|cell| cell.area.contains_rect(frame))
             && !span.glyphs[0].text.starts_with(char::is_lowercase)
     });
-    let labels = lines(beside.map(|entry| entry.0));
+    let labels = lines(beside);
     let area = bounds(labels.iter().copied()).filter(|_| line_up(&lines(inside(spans, frame)), &labels));
     area.map_or(frame, |area| Rect { x0: frame.x0.min(area.x0), x1: frame.x1.max(area.x1), ..frame })
 }
@@ -94,7 +88,7 @@ fn inside<'a>(spans: &'a [Span<'a>], area: Rect) -> impl Iterator<Item = &'a Spa
 }
 
 /// Returns one span of each line.
-fn lines<'a>(spans: impl Iterator<Item = &'a Span<'a>>) -> Vec<&'a Span<'a>> {
+pub fn lines<'a>(spans: impl Iterator<Item = &'a Span<'a>>) -> Vec<&'a Span<'a>> {
     let mut spans: Vec<_> = spans.collect();
     spans.sort_by(|one, other| one.area.y1.total_cmp(&other.area.y1));
     spans.dedup_by(|next, one| one.typical.is_level_with(next.typical));
@@ -102,7 +96,7 @@ fn lines<'a>(spans: impl Iterator<Item = &'a Span<'a>>) -> Vec<&'a Span<'a>> {
 }
 
 /// Whether there are several lines, and most of them continue in one of the `others`.
-fn line_up(lines: &[&Span<'_>], others: &[&Span<'_>]) -> bool {
+pub fn line_up(lines: &[&Span<'_>], others: &[&Span<'_>]) -> bool {
     let continues =
         |line: &Span<'_>| others.iter().any(|other| (other.area.y1 - line.area.y1).abs() < ALIGNED * line.typical.size);
     lines.len() > 1 && 2 * lines.iter().filter(|line| continues(line)).count() > lines.len()

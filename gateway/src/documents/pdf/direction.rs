@@ -1,5 +1,7 @@
 //! Gives glyphs the direction in which they are read, where that is not the one in which they are drawn.
 
+use kurbo::{Affine, Rect};
+
 use super::line::Glyph;
 use super::span::MAX_LINE_SPACING;
 
@@ -10,6 +12,19 @@ const MAX_WORD_GAP: f64 = 0.8;
 
 /// The degrees by which a curve turns from one glyph to the next.
 const MAX_BEND: u16 = 30;
+
+/// A font can mirror its glyphs back, so a page counts as mirrored only if its lines also follow each other upwards.
+pub fn undo_mirroring(glyphs: &mut [Glyph], strokes: &mut [Rect]) {
+    let breaks = glyphs.array_windows().filter(|[one, next]| !one.is_level_with(next));
+    if breaks.map(|[one, next]| (next.base - one.base).signum()).sum::<f64>() >= 0. {
+        return;
+    }
+    for glyph in glyphs {
+        glyph.base = -glyph.base;
+        glyph.degrees = (360 - glyph.degrees) % 360;
+    }
+    strokes.iter_mut().for_each(|stroke| *stroke = Affine::FLIP_Y.transform_rect_bbox(*stroke));
+}
 
 /// Lays text that follows a curve, as in a stamp, on a straight line.
 pub fn straighten_curves(glyphs: &mut [Glyph]) {

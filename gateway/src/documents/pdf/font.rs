@@ -38,6 +38,8 @@ pub struct Font<'a> {
     unit: f64,
     letters: RefCell<HashMap<u32, Letter>>,
     pub is_vertical: bool,
+    /// A Type 3 font can draw its glyphs any way up.
+    pub is_type3: bool,
     /// The visible size at a font size of 1.
     pub height: f64,
 }
@@ -60,6 +62,7 @@ impl<'a> Font<'a> {
         let height = matrix.and(used.get(used.len() / 2)).map(|width| 2. * width * unit.abs());
         Some(Self {
             is_vertical: to_cid.as_ref().is_some_and(|map| map.metadata().writing_mode == Some(WritingMode::Vertical)),
+            is_type3: matrix.is_some(),
             height: height.filter(|height| !(0.5..2.5).contains(height)).unwrap_or(1.),
             to_unicode: font.get("ToUnicode").and_then(cmap),
             encoding: OnceCell::new(),

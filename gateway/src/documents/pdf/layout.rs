@@ -12,7 +12,7 @@ use kurbo::Rect;
 use super::line::{self, Glyph};
 use super::rules::Rules;
 use super::span::{MAX_LINE_SPACING, MIN_PROSE_WIDTH, Span, bounds};
-use super::{blocks, direction, hyphens};
+use super::{blocks, direction, drop_caps, formulas, grid, hyphens};
 
 /// These are multiples of the font size.
 const COLUMN_GAP: f64 = 0.8;
@@ -23,6 +23,9 @@ const MAX_INDENT: f64 = 3.;
 const MIN_ROW_GAP: f64 = 0.3;
 const SECTION_GAP: f64 = 1.5;
 const PANEL_GAP: f64 = 5.;
+/// A taller cell with turned text is the margin of a page.
+const MAX_HEADING_HEIGHT: f64 = 40.;
+const LETTERHEAD_GAP: f64 = 15.;
 
 /// Widths count as equal from this ratio on.
 const SIMILAR: f64 = 0.8;
@@ -30,6 +33,8 @@ const SIMILAR: f64 = 0.8;
 const MIN_LINES: usize = 4;
 /// Tearing text apart costs as much as crossing a cut there and back.
 const TEAR: usize = 2;
+/// The search for blocks takes quadratic time, so a page with more spans is ordered without its cells.
+const MAX_RULED_SPANS: usize = 10_000;
 
 /// An empty strip across a region.
 #[derive(Clone, Copy)]
@@ -68,7 +73,7 @@ fn with_upright_cells(glyphs: &[Glyph], strokes: &[Rect]) -> Vec<Glyph> {
     let mut upright = Vec::with_capacity(glyphs.len());
     for run in glyphs.chunk_by(|one, next| one.degrees == next.degrees && cell_of(one) == cell_of(next)) {
         match cell_of(&run[0]).filter(|cell| has_upright_text(cell.table) && !has_upright_text(cell.area)) {
-            Some(cell) if !run.iter().all(Glyph::is_space) => {
+            Some(cell) if cell.area.height() < MAX_HEADING_HEIGHT * run[0].size && !run.iter().all(Glyph::is_space) => {
                 let text = text_of_direction(run, &Rules::default()).trim().into();
                 let (left, base) = cell.area.center().into();
                 upright.push(Glyph { text, degrees, left, right: left + 0.1 * run[0].size, base, ..run[0].clone() });
@@ -80,7 +85,9 @@ fn with_upright_cells(glyphs: &[Glyph], strokes: &[Rect]) -> Vec<Glyph> {
 }
 
 fn text_of_direction(glyphs: &[Glyph], rules: &Rules) -> String {
-    let glyphs = line::without_overprints(glyphs);
+    let mut glyphs = line::without_overprints(glyphs);
+    drop_caps::raise(&mut glyphs);
+    let glyphs = formulas::flattened(&glyphs, rules);
     let is_right_to_left = line::is_right_to_left(&glyphs);
     let continues = |one: &Glyph, next: &Glyph| {
         one.is_level_with(next)
@@ -88,7 +95,11 @@ fn text_of_direction(glyphs: &[Glyph], rules: &Rules) -> String {
             && !(one.is_space() && next.is_space())
             && !(one.gap_to(next) > MIN_CELL_GAP && rules.separate(one.right, next.left, one.middle(one.degrees).y))
     };
-    let spans = in_order(glyphs.chunk_by(continues).filter_map(Span::new).collect(), rules, is_right_to_left);
+    let mut spans: Vec<_> = glyphs.chunk_by(continues).filter_map(Span::new).collect();
+    let searched = spans.iter().filter(|_| spans.len() <= MAX_RULED_SPANS);
+    let cells: Vec<_> = searched.map(|span| rules.cell_at(span.area.center())).collect();
+    spans.iter_mut().zip(&cells).for_each(|(span, cell)| span.cell = cell.as_ref());
+    let spans = in_order(spans, rules, is_right_to_left);
     let mut text = String::new();
     let mut above = f64::MIN;
     for spans in spans.chunk_by(|one, next| one.typical.is_level_with(next.typical)) {
@@ -123,7 +134,7 @@ fn text_of_line(spans: &[Span<'_>], is_right_to_left: bool) -> String {
 }
 
 fn in_order<'a>(spans: Vec<Span<'a>>, rules: &Rules, is_right_to_left: bool) -> Vec<Span<'a>> {
-    let blocks = blocks::find(&spans, rules);
+    let blocks = blocks::find(&spans);
     let mut ordered = Vec::with_capacity(spans.len());
     let mut regions = vec![spans];
     while let Some(region) = regions.pop() {
@@ -131,7 +142,7 @@ fn in_order<'a>(spans: Vec<Span<'a>>, rules: &Rules, is_right_to_left: bool) -> 
         let inner: Vec<_> =
             blocks.iter().copied().filter(|block| area.contains_rect(*block) && area != *block).collect();
         let divide = |blocks| divide(&region, blocks, rules, is_right_to_left);
-        match divide(&inner).or_else(|| divide(&[])) {
+        match grid::divide(&region, is_right_to_left).or_else(|| divide(&inner)).or_else(|| divide(&[])) {
             Some(parts) => regions.extend(parts.into_iter().rev()),
             None => ordered.extend(region),
         }
@@ -150,6 +161,11 @@ fn divide<'a>(
         |span: &Span<'_>| if is_right_to_left { (-span.area.x1, -span.area.x0) } else { (span.area.x0, span.area.x1) };
     let mut rows = cuts(region, down, 0.);
     let mut columns = cuts(region, across, MIN_GUTTER);
+    if !columns.is_empty()
+        && let Some(parts) = below_heading(region, &rows, rules)
+    {
+        return Some(parts);
+    }
     rows.retain(|cut| !blocks.iter().any(|block| block.y0 < cut.position && cut.position < block.y1));
     let sign = if is_right_to_left { -1. } else { 1. };
     columns.retain(|cut| !blocks.iter().any(|block| block.x0 < sign * cut.position && sign * cut.position < block.x1));
@@ -159,6 +175,9 @@ fn divide<'a>(
             None => best(columns),
         };
         return (!borders.is_empty()).then(|| split(region, &borders, across));
+    }
+    if let Some(parts) = letterhead(region, &rows, across) {
+        return Some(parts);
     }
     let mut halves = columns.iter().filter(|cut| cut.width > SECTION_GAP).map(|cut| split(region, &[*cut], across));
     if let Some(panels) = halves.find(|halves| are_panels(halves, rules)) {
@@ -215,6 +234,52 @@ fn divide<'a>(
 
 fn down(span: &Span<'_>) -> (f64, f64) {
     (span.area.y0, span.area.y1)
+}
+
+/// Cuts off a centred title or an underlined row of headings, which belongs to all columns below it.
+fn below_heading<'a>(region: &[Span<'a>], rows: &[Cut], rules: &Rules) -> Option<Vec<Vec<Span<'a>>>> {
+    let parts = split(region, rows.get(..1)?, down);
+    let area = bounds(region.iter())?;
+    let is_heading = match &parts[0][..] {
+        [title] => {
+            title.cell.is_none_or(|cell| cell.area.width() > area.width())
+                && title.area.x0 > area.x0 + area.width() / 4.
+                && title.area.x1 < area.x1 - area.width() / 4.
+                && parts[1].iter().all(|span| span.typical.size <= title.typical.size)
+                && parts[1].iter().filter(|span| span.typical.size < title.typical.size).count()
+                    >= MIN_LINES.max(parts[1].len() - 1)
+        }
+        _ => {
+            rows.len() == 1
+                && rules
+                    .crossing(Rect { y0: rows[0].start, y1: rows[0].position, ..area })
+                    .map(|(left, right)| right.min(area.x1) - left.max(area.x0))
+                    .sum::<f64>()
+                    > area.width() - region[0].typical.size
+        }
+    };
+    is_heading.then_some(parts)
+}
+
+/// Parts two blocks at the top of a region from each other and from the rest, if they are far apart and their lines do not match up.
+fn letterhead<'a>(
+    region: &[Span<'a>],
+    rows: &[Cut],
+    across: impl Fn(&Span<'_>) -> (f64, f64),
+) -> Option<Vec<Vec<Span<'a>>>> {
+    let end = rows.iter().copied().find(|cut| cut.width > 2. * SECTION_GAP);
+    let mut sections = split(region, end.as_slice(), down);
+    let top = sections.remove(0);
+    let mut parts = split(&top, &cuts(&top, &across, LETTERHEAD_GAP), &across);
+    let [one, other] = <&[_; 2]>::try_from(&parts[..]).ok()?.each_ref().map(|part| blocks::lines(part.iter()));
+    let is_block = |own: &[&Span<'_>], other: &[&Span<'_>]| {
+        own.iter().filter(|span| !span.is_number && span.cell.is_none()).count() >= MIN_LINES
+            && !blocks::line_up(own, other)
+    };
+    (is_block(&one, &other) && is_block(&other, &one)).then(|| {
+        parts.extend(sections);
+        parts
+    })
 }
 
 /// Parts columns of prose from the headings and tables that reach across their gutter, which is sought in these `percents` of the width.

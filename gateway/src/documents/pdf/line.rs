@@ -124,7 +124,8 @@ pub fn is_right_to_left(glyphs: &[Glyph]) -> bool {
 }
 
 pub fn text_of(glyphs: Vec<Glyph>, is_page_right_to_left: bool) -> String {
-    let glyphs = merge_stacked(glyphs);
+    let mut glyphs = merge_stacked(glyphs);
+    fill_fixed_pitch(&mut glyphs);
     // Sorting single glyphs would mix the letters of texts that overlap.
     let mut runs: Vec<_> =
         glyphs.chunk_by(|one, next| next.left >= one.left && (-0.5..0.2).contains(&one.gap_to(next))).collect();
@@ -145,8 +146,11 @@ pub fn text_of(glyphs: Vec<Glyph>, is_page_right_to_left: bool) -> String {
         for [one, next] in phrase.array_windows() {
             let is_index = (one.base - next.base).abs() > 0.1 * one.size;
             let follows_note_mark = one.is_raised_above(next)
-                && one.text.ends_with(char::is_numeric)
-                && next.text.starts_with(|letter: char| letter.is_ascii_alphanumeric());
+                && (one.text.ends_with(char::is_numeric)
+                    && next.text.starts_with(|letter: char| letter.is_ascii_alphanumeric())
+                    || one.left == phrase[0].left
+                        && one.text.ends_with(char::is_lowercase)
+                        && next.text.starts_with(char::is_uppercase));
             parts.extend(
                 (follows_note_mark || one.gap_to(next) > if is_index { INDEX_GAP } else { word_gap }).then_some(" "),
             );
@@ -188,6 +192,23 @@ fn word_gap(phrase: &[Glyph]) -> f64 {
     let is_word =
         || phrase.array_windows::<2>().any(|pair| pair.iter().all(|glyph| glyph.text.starts_with(char::is_alphabetic)));
     if smallest > 0. && (smallest < WORD_GAP || is_word()) { smallest + WORD_GAP } else { WORD_GAP }
+}
+
+/// If a line draws its spaces and places its letters at equal steps, the gaps after narrow letters do not part words.
+fn fill_fixed_pitch(glyphs: &mut [Glyph]) {
+    let [first, second, ..] = &*glyphs else { return };
+    let pitch = second.left - first.left;
+    let is_even =
+        |[one, next]: &[Glyph; 2]| one.is_space() || (next.left - one.left - pitch).abs() < OVERPRINT * one.size;
+    if (0.0..first.size).contains(&pitch)
+        && glyphs.array_windows().all(is_even)
+        && glyphs[1..glyphs.len() - 1].iter().any(Glyph::is_space)
+    {
+        glyphs
+            .iter_mut()
+            .filter(|glyph| glyph.text.starts_with(char::is_alphabetic))
+            .for_each(|glyph| glyph.right = glyph.left + pitch);
+    }
 }
 
 /// Returns the indices of equal glyphs in the same place, the earlier one first.

@@ -4,8 +4,11 @@
 
 mod blocks;
 mod direction;
+mod drop_caps;
 mod encoding;
 mod font;
+mod formulas;
+mod grid;
 mod hyphens;
 mod layout;
 mod line;

@@ -9,6 +9,7 @@ use hayro_syntax::object::{Array, Dict, Name, Number, Object, ObjectIdentifier, 
 use hayro_syntax::page::{Page, Resources};
 use kurbo::{Affine, Point, Rect, Vec2};
 
+use super::direction;
 use super::encoding::name;
 use super::font::{Font, as_typed};
 use super::line::Glyph;
@@ -68,6 +69,7 @@ pub struct Interpreter<'a> {
     open_forms: Vec<ObjectIdentifier>,
     paper: Rect,
     glyphs: Vec<Glyph>,
+    mirrored_glyphs: usize,
     pen: Pen,
 }
 
@@ -85,11 +87,12 @@ impl<'a> Interpreter<'a> {
     /// Returns the glyphs and the straight lines of a page.
     pub fn draw(&mut self, page: &Page<'a>) -> Option<(Vec<Glyph>, Vec<Rect>)> {
         self.pen = Pen::default();
+        self.mirrored_glyphs = 0;
         let transform = Affine::new(page.initial_transform(true).as_coeffs());
         let paper = page.media_box();
         self.paper = transform.transform_rect_bbox(Rect::new(paper.x0, paper.y0, paper.x1, paper.y1));
         self.run(&objects::contents(page)?, &[page.resources()], State::new(transform))?;
-        let strokes = std::mem::take(&mut self.pen.strokes);
+        let mut strokes = std::mem::take(&mut self.pen.strokes);
         let printed = self.glyphs.len();
         for annotation in page.raw().get::<Array<'_>>("Annots").iter().flat_map(Array::filter_iter::<Dict<'_>>) {
             if annotation.get("F").unwrap_or(0_u32) & INVISIBLE == 0
@@ -105,6 +108,9 @@ impl<'a> Interpreter<'a> {
             }
         }
         self.glyphs[printed..].iter_mut().for_each(|glyph| glyph.is_filled_in = true);
+        if 2 * self.mirrored_glyphs > self.glyphs.len() {
+            direction::undo_mirroring(&mut self.glyphs, &mut strokes);
+        }
         Some((std::mem::take(&mut self.glyphs), strokes))
     }
 
@@ -231,7 +237,10 @@ impl<'a> Interpreter<'a> {
         if self.is_hidden(properties) {
             return Some("".into());
         }
-        objects::text(properties.get("ActualText")?).map(|text| as_typed(&text))
+        // InDesign replaces the dots of a leader by U+FFFD.
+        objects::text(properties.get("ActualText")?)
+            .filter(|text| !text.contains(char::REPLACEMENT_CHARACTER))
+            .map(|text| as_typed(&text))
     }
 
     fn show(&mut self, mut bytes: &[u8], state: &mut State<'a>) -> Option<()> {
@@ -240,6 +249,7 @@ impl<'a> Interpreter<'a> {
         let up = Vec2::new(c, d) * state.size;
         let forward = if font.is_vertical { -up } else { Vec2::new(a, b) * state.size * state.stretch };
         let size = up.length() * font.height;
+        let is_mirrored = !font.is_type3 && (a * d - b * c) * state.stretch > 0.;
         while !bytes.is_empty() {
             let (letter, length) = font.read(bytes);
             let width = if font.is_vertical { 1. } else { letter.width };
@@ -248,6 +258,7 @@ impl<'a> Interpreter<'a> {
             let is_on_paper = self.paper.overlaps(baseline) || self.paper.is_zero_area();
             if is_on_paper && size.is_normal() && forward.length().is_normal() {
                 self.glyphs.push(Glyph::new(letter.text, start, forward, width, size));
+                self.mirrored_glyphs += usize::from(is_mirrored);
             }
             let spacing = state.letter_spacing + if bytes[..length] == *b" " { state.word_spacing } else { 0. };
             state.advance(spacing + state.size * if font.is_vertical { -width } else { width });

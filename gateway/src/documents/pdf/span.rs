@@ -3,6 +3,7 @@
 use kurbo::Rect;
 
 use super::line::Glyph;
+use super::rules::Cell;
 
 /// These are multiples of the font size.
 pub const MAX_LINE_SPACING: f64 = 1.7;
@@ -16,6 +17,7 @@ pub struct Span<'a> {
     pub typical: &'a Glyph,
     pub area: Rect,
     pub is_number: bool,
+    pub cell: Option<&'a Cell>,
 }
 
 impl<'a> Span<'a> {
@@ -26,7 +28,7 @@ impl<'a> Span<'a> {
             visible().map(|glyph| Rect::new(glyph.left, typical.base - 0.6 * typical.size, glyph.right, typical.base));
         let count = |is_kind: fn(char) -> bool| glyphs.iter().filter(|glyph| glyph.text.starts_with(is_kind)).count();
         let is_number = count(char::is_numeric) > count(char::is_alphabetic);
-        Some(Self { glyphs, typical, area: areas.reduce(|all, area| all.union(area))?, is_number })
+        Some(Self { glyphs, typical, area: areas.reduce(|all, area| all.union(area))?, is_number, cell: None })
     }
 
     pub fn ends_with(&self, marks: &[char]) -> bool {

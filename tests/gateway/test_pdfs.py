@@ -235,6 +235,10 @@ TEXTS = {
         page("".join(at(50, 700 - 14 * n, "Ada") + at(400, 696 - 14 * n, "Bob") for n in range(4))),
         "\n".join(["Ada"] * 4 + [""] + ["Bob"] * 4),
     ),
+    "a legend beside an axis": (
+        page("".join(at(50, 724 - 14 * n, str(n)) for n in range(7)) + at(300, 700, "Tea") + at(300, 686, "Milk")),
+        "\n".join([*"0123456", "", "Tea", "Milk"]),
+    ),
     "a tab in the margin": (
         page(grid([5, 40, 300], [50, 750]) + turned(25, 600, 90, "Tab") + PRICES + at(50, 60, "End")),
         "Tea 1\nMilk 2\nRice 3\n\nEnd\n\nTab",

@@ -204,8 +204,14 @@ fn divide<'a>(
         return Some(sections);
     }
     let cheapest = best(columns.clone());
-    if cheapest.first().is_some_and(|cut| cut.cost <= 1) && is_table(&rows, &split(region, &cheapest, across)) {
-        return Some(split(region, &rows, down));
+    if cheapest.first().is_some_and(|cut| cut.cost <= 1) {
+        let parts = split(region, &cheapest, across);
+        if has_legend(&parts) {
+            return Some(split(region, &cheapest[cheapest.len() - 1..], across));
+        }
+        if is_table(&rows, &parts) {
+            return Some(split(region, &rows, down));
+        }
     }
     weigh_alignment(&mut columns, &rows, region, across);
     let columns = best(columns);
@@ -417,6 +423,18 @@ fn weigh_alignment(cuts: &mut [Cut], rows: &[Cut], region: &[Span<'_>], across: 
             cut.cost = cut.cost.min(2);
         }
     }
+}
+
+/// Recognizes the legend of a chart, whose few lines stand beside the middle of an axis and do not match its numbers.
+fn has_legend(parts: &[Vec<Span<'_>>]) -> bool {
+    let [chart, .., legend] = parts else { return false };
+    let axis = blocks::lines(chart.iter().filter(|span| span.is_number));
+    let legend = blocks::lines(legend.iter());
+    let ([top, .., bottom], [first, .., last]) = (&axis[..], &legend[..]) else { return false };
+    axis.len() > 2 * legend.len()
+        && top.area.y1 < first.area.y0
+        && last.area.y1 < bottom.area.y0
+        && !blocks::line_up(&legend, &axis)
 }
 
 /// Spreadsheets and forms can draw a table by columns. It shows in a column that has one number in nearly every row.

@@ -12,7 +12,7 @@ use kvkeep_archive::{NameHash, Scope, SessionFolder, Urgency};
 use kvkeep_core::session::{Session, SessionCommand, SessionId, SessionOutcome, SessionRevision};
 use kvkeep_core::{Error, ErrorKind, Result};
 
-use crate::client_calls::{Intent, SessionCalls};
+use crate::call_preparation::{Intent, SessionCalls};
 use crate::folder_gc::FolderGc;
 use crate::listing_cache::ListingCache;
 use crate::locator::{Locator, MAX_LOOKUPS, for_clients, keeps_moving, unreadable};

@@ -31,7 +31,7 @@
 //!
 //! | job | modules |
 //! |---|---|
-//! | entry points | `client_calls`, `operator_commands`, and `lifecycle`, which wires everything together |
+//! | entry points | `call_preparation`, `operator_commands`, and `lifecycle`, which wires everything together |
 //! | background work | `scheduler`, `work_queues`, `backoff` |
 //! | deciding | `rules`, helped by `lineage`, `branches` and `damage` |
 //! | uploading | `uploads`, `copy_writer`, `token_spans` |
@@ -47,7 +47,7 @@
 mod backoff;
 mod block_salvage;
 pub mod branches;
-mod client_calls;
+mod call_preparation;
 mod comparison;
 mod copy_writer;
 mod damage;
@@ -77,7 +77,7 @@ mod unverified_sessions;
 mod uploads;
 mod work_queues;
 
-pub use client_calls::{Intent, Needed, SessionCalls, SessionLookup};
+pub use call_preparation::{Intent, Needed, SessionCalls, SessionLookup};
 pub use deletions::Deletions;
 pub use departures::{Departures, WantedSpace};
 pub use folder_gc::FolderGc;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use kvkeep_core::Result;
 use parking_lot::Mutex;
 
-use crate::client_calls::SessionCalls;
+use crate::call_preparation::SessionCalls;
 use crate::deletions::Deletions;
 use crate::departures::Departures;
 use crate::folder_gc::FolderGc;

@@ -1,4 +1,5 @@
-//! Looks up, gets and puts parts in batches.
+//! A slot's state is too large for one call of the server, so the gateway stores it as many parts, each under its own key. This module
+//! looks them up, gets them and puts them in batches.
 
 use anyhow::{Result, bail, ensure};
 use bytes::Bytes;

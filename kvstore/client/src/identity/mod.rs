@@ -4,11 +4,11 @@
 //! then compares [`Sketch`]es of what the engine computes with those of the namespace's first engine.
 
 mod claim;
-mod files;
+mod file_digests;
 mod probe;
 mod sketch;
 
 pub use claim::{Claim, ClaimedNamespace, FormerId, MAX_STEM_BYTES};
-pub use files::{FileStamp, WeightsFile};
+pub use file_digests::{FileStamp, WeightsFile};
 pub use probe::{Probe, ProbeDistance};
 pub use sketch::{Sketch, SketchEncoding};

@@ -1,4 +1,5 @@
-//! [`FsckRuns`]: the check of a large node takes longer than any deadline, so it runs by itself, and calls wait for it.
+//! `kvkeep fsck` checks that a node's stored data is consistent. On a large node that takes longer than any deadline, so [`FsckRuns`]
+//! runs the check in the background, and calls wait for its result.
 
 use std::collections::VecDeque;
 

@@ -14,9 +14,13 @@ use crate::logging::forward_warnings;
 use crate::namespace::Namespace;
 use crate::text::time;
 
-/// Configuration of a client. Each namespace has its own connections. The flag says whether the caller has set their number.
+/// Configuration of a client. Each namespace has its own connections.
 #[pyclass(frozen, subclass, module = "kvkeep")]
-pub(crate) struct Client(pub(crate) sdk::ClientConfig, bool);
+pub(crate) struct Client(
+    pub(crate) sdk::ClientConfig,
+    /// Whether the caller has set the number of connections.
+    bool,
+);
 
 #[pymethods]
 impl Client {

@@ -2,6 +2,7 @@
 
 import json
 import shlex
+import shutil
 import subprocess
 
 import pytest
@@ -97,3 +98,20 @@ def test_a_measurement_that_cannot_run_says_why(flags, remote, message):
     done = measure(*flags, remote=remote)
     assert (done.returncode, done.stdout) == (1, "")
     assert message in done.stderr
+
+
+def test_a_joining_node_with_a_refused_certificate_warns_and_takes_a_corrected_one():
+    with Cluster({}) as cluster:
+        right = cluster.new_authority()
+        wrong = cluster.new_authority("another.example")
+        cluster.settings |= right
+        first = cluster.add(None)
+        cluster.settings |= wrong | {"cluster.ca_file": right["cluster.ca_file"]}
+        joining = cluster.new_node(first)
+        cluster.nodes.append(joining.start(wait=False))
+        eventually(lambda: "accepts its certificate" in joining.log(), 60, "the warning")
+        assert not joining.is_ready()
+        for setting in ("listen.tls_cert", "listen.tls_key"):
+            shutil.copy(right[setting], wrong[setting])
+        joining.wait()
+        assert len(joining.status()["nodes"]) == 2

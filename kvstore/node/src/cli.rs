@@ -288,6 +288,10 @@ async fn serve(config: Config, folder_lock: &mut Option<Arc<File>>) -> anyhow::R
         let access = (!is_loopback).then(|| ScrapeAccess { api: starting.api(), tls });
         crate::tasks::spawn(scrape::serve(listener, recorded, access));
     }
+    // A joining node cannot open while the others refuse its certificate, so it must notice a corrected one before that.
+    let has_opened = CancellationToken::new();
+    let watching = reload::watch(None, certificate.clone(), Arc::default(), Arc::default());
+    crate::tasks::spawn(has_opened.clone().run_until_cancelled_owned(watching));
     // A join writes to the folder before the node is opened.
     data_folder::prepare(&config.data_dir)?;
     data_folder::warning(&config.data_dir).inspect(|warning| tracing::warn!("{warning}"));
@@ -329,7 +333,8 @@ async fn serve(config: Config, folder_lock: &mut Option<Arc<File>>) -> anyhow::R
         let _ = node.clients.certificate.set(Arc::clone(certificate));
     }
     let failures = Arc::clone(&node.clients.reload_failures);
-    crate::tasks::spawn(reload::watch(Arc::clone(&node.clients.auth), certificate, failures, reload_now));
+    has_opened.cancel();
+    crate::tasks::spawn(reload::watch(Some(Arc::clone(&node.clients.auth)), certificate, failures, reload_now));
     let served = bound.serve().await;
     tracing::info!("draining");
     node.close().await;

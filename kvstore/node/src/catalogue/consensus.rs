@@ -32,6 +32,8 @@ const RETRY_EVERY: Duration = Duration::from_millis(25);
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time between two checks whether a node that joins has its first state.
 const STATE_POLL: Duration = Duration::from_millis(10);
+/// A node that waits for its first state warns after this time, and again whenever the wait has doubled.
+const STATE_WARNING_AFTER: Duration = Duration::from_secs(15);
 /// Longest time for another node to take over the leadership when this node stops. An election would take as long.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time for one node to take over, before the next one is tried.
@@ -165,8 +167,18 @@ impl Consensus {
             if group.handle.applied() == 0 {
                 tracing::info!(group = %id, "waiting for the state of a raft group from the cluster");
             }
+            let began = std::time::Instant::now();
+            let mut warn_after = STATE_WARNING_AFTER;
             while group.handle.applied() == 0 {
                 cluster.check_running()?;
+                if began.elapsed() >= warn_after {
+                    tracing::warn!(
+                        seconds = warn_after.as_secs(),
+                        "the cluster's state has not arrived. Run `kvkeep cluster status` on another node to see whether the \
+                         leader reaches this node's address and accepts its certificate"
+                    );
+                    warn_after *= 2;
+                }
                 std::thread::sleep(STATE_POLL);
             }
         }

@@ -61,13 +61,15 @@ type FileVersion = Result<u64, String>;
 
 /// Looks at the files until the process ends. `reload_now`: read them at once.
 pub async fn watch(
-    auth: Arc<Authenticator>,
+    auth: Option<Arc<Authenticator>>,
     certificate: Option<Arc<ServerCertificate>>,
     failures: Arc<ReloadFailures>,
     reload_now: Arc<Notify>,
 ) {
     let mut watched = Vec::new();
-    if let Some(path) = auth.tokens_file().map(Path::to_owned) {
+    if let Some(auth) = auth
+        && let Some(path) = auth.tokens_file().map(Path::to_owned)
+    {
         watched.push(WatchedFiles::new("auth.tokens_file", vec![path], move || auth.reload()));
     }
     if let Some(certificate) = certificate {

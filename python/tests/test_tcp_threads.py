@@ -35,14 +35,14 @@ def remote(server, **options):
     return ns
 
 
-def empty():
-    return [bytearray(SIZE) for _ in range(COUNT)]
+def empty(count=COUNT):
+    return [bytearray(SIZE) for _ in range(count)]
 
 
-def round_trip(ns):
-    keys = prefix(COUNT)
-    written = blocks(COUNT, SIZE)
-    loaded = empty()
+def round_trip(ns, count=COUNT):
+    keys = prefix(count)
+    written = blocks(count, SIZE)
+    loaded = empty(count)
     assert ns.put_from(keys, written).all_kept
     assert ns.get_into(keys, loaded).all_hit
     assert loaded == written
@@ -77,10 +77,11 @@ def test_only_unset_connections_grow_with_the_threads(own, monkeypatch, options,
     monkeypatch.setenv("KVKEEP_TCP_THREADS", "12")
     before = tcp_threads()
     with remote(own, liveness_timeout=60, **options) as ns:
-        keys, _ = round_trip(ns)
+        # Twelve stripes of 2 MiB open all connections, which a paused server could not accept.
+        keys, _ = round_trip(ns, 48)
         own.pause()
         for _ in range(4):
-            ns.submit_get(keys, empty())
+            ns.submit_get(keys, empty(48))
         eventually(lambda: len(tcp_threads() - before) >= threads)
         own.resume()
         assert all(done.get_result.all_hit for done in collect(ns, 0, 4))

@@ -32,6 +32,14 @@ impl Codec {
     pub const fn name(self) -> &'static str {
         ["raw", "bf16x3", "bf16x4", "lz4", "zstd-huf", "int8g"][self as usize]
     }
+
+    /// Whether decoding returns other bytes than were encoded.
+    pub const fn is_lossy(self) -> bool {
+        match self {
+            Self::Raw | Self::Bf16x3 | Self::Bf16x4 | Self::Lz4 | Self::ZstdHuf => false,
+            Self::Int8g => true,
+        }
+    }
 }
 
 impl fmt::Display for Codec {

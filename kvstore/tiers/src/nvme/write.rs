@@ -222,11 +222,12 @@ fn encode(mut record: NewRecord, part: &[u8], encoding: Encoding) -> NewRecord {
     let start = record.start() + record.header.header_bytes();
     let (header, payload) = (&mut record.header, &mut record.bytes.as_mut_slice()[start..]);
     let len = if encoding == Encoding::RAW { 0 } else { kvkeep_codec::encode(encoding, part, payload) };
-    let codec = Frames(&payload[..len]).flatten().map(|frame| frame.codec).max().unwrap_or(Codec::Raw);
+    let codecs = Frames(&payload[..len]).flatten().map(|frame| frame.codec);
+    let codec = codecs.max_by_key(|&codec| (codec.is_lossy(), codec)).unwrap_or(Codec::Raw);
     let sums = match codec {
         _ if len == 0 || len >= part.len() => None,
         // A read returns the rounded values, so the checksums must be theirs.
-        Codec::Int8g => sums_after_decoding(&payload[..len]).ok(),
+        _ if codec.is_lossy() => sums_after_decoding(&payload[..len]).ok(),
         _ => Some(header.meta.sums.clone()),
     };
     let Some(sums) = sums else {

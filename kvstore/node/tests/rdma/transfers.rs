@@ -120,6 +120,17 @@ async fn a_node_without_cards_uses_tcp_in_both_directions() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_removed_node_loses_the_queue_pairs_through_which_it_could_read() {
+    let mut network = Network::new(1);
+    let [holder, removed] = network.pair(|_| {}).await;
+    let call = Call::default();
+    until("the node is removed", async || holder.client.admin().force_remove_node(2, &call).await.is_ok()).await;
+    stop([removed]).await;
+    until("the holder has closed its queue pairs", async || network.fabric.counts().pairs == 0).await;
+    stop([holder]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn spilled_blocks_travel_by_rdma() {
     let mut network = Network::new(1);
     let [target, full] = network

@@ -18,7 +18,9 @@ import beside
 from download import download
 
 # Few processors compute quickly in bfloat16.
-DTYPE, KV_BYTES_PER_TOKEN, MAX_PROMPT_TOKENS = "float32", 46_080, 4096
+DTYPE = "float32"
+KV_BYTES_PER_TOKEN = 46_080
+MAX_PROMPT_TOKENS = 4096
 STORES = ["kvkeep", "native", "lmcache"]
 
 
@@ -36,7 +38,8 @@ def main() -> None:
     print("| store | token hits | first token, mean in ms | in each piece | p95 | same tokens as the first store |")
     print("|---|---:|---:|---|---:|---:|")
     for name, subject in subjects.items():
-        hits, first = subject["all"]["hit_share"], subject["all"]["ttft_ms"]
+        hits = subject["all"]["hit_share"]
+        first = subject["all"]["ttft_ms"]
         each = ", ".join(f"{run['ttft_ms']['mean']:.0f}" for run in subject["runs"])
         same = subject["tokens_identical_share"]
         print(f"| {name} | {hits:.1%} | {first['mean']:.0f} | {each} | {first['p95']:.0f} | {same:.0%} |")

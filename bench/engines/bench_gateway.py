@@ -26,7 +26,8 @@ IDLE_SECONDS = 3
 
 def first_token(client: Any, **options: object) -> tuple[float, Any]:
     """Returns the seconds until the first text, and the response."""
-    started, seconds = time.monotonic(), None
+    started = time.monotonic()
+    seconds = None
     for event in client.responses.create(model="smol", temperature=0, max_output_tokens=4, stream=True, **options):
         if event.type == "response.output_text.delta":
             seconds = seconds or time.monotonic() - started
@@ -35,7 +36,9 @@ def first_token(client: Any, **options: object) -> tuple[float, Any]:
 
 
 def read_seconds(path: Path) -> float:
-    file, buffer, started = os.open(path, os.O_RDONLY | os.O_DIRECT), mmap.mmap(-1, 8 << 20), time.monotonic()
+    file = os.open(path, os.O_RDONLY | os.O_DIRECT)
+    buffer = mmap.mmap(-1, 8 << 20)
+    started = time.monotonic()
     while os.readv(file, [buffer]):
         pass
     os.close(file)
@@ -48,10 +51,13 @@ def main() -> None:
     rounds = parser.parse_args().rounds
     with tempfile.TemporaryDirectory() as name, Deployment(Path(name)) as deployment:
         deployment.restart(context=CONTEXT)
-        client, plain, roots = deployment.client, Path(name, "bytes"), []
+        client = deployment.client
+        plain = Path(name, "bytes")
+        roots = []
         for house in "AB":
             computed, root = first_token(client, input=f"House {house}. {rooms(355)} Where is room 7?")
-            blocks, session = root.usage.input_tokens // BLOCK_TOKENS, f"conv_{root.id[5:37]}"
+            blocks = root.usage.input_tokens // BLOCK_TOKENS
+            session = f"conv_{root.id[5:37]}"
             eventually(lambda n=blocks, id=session: [s["blocks"] for s in deployment.kv_sessions(id)] >= [n], 120)
             print(f"{root.usage.input_tokens} tokens, computed in {computed:.2f} s", flush=True)
             roots.append(root)
@@ -67,7 +73,9 @@ def main() -> None:
                     *(first_token(client, input=f"And room {n}?", **options) for n in range(1, 7)), strict=True
                 )
                 [cached] = {response.usage.input_tokens_details.cached_tokens for response in responses}
-                restored, own, read = times[0], statistics.median(times[1:]), read_seconds(plain)
+                restored = times[0]
+                own = statistics.median(times[1:])
+                read = read_seconds(plain)
                 ratios[which].append(((restored - read) / own, restored / computed))
                 print(
                     f"{which}: {cached} cached, restored {restored:.3f} s, own cache {own:.3f} s, reading {read:.3f} s",

@@ -34,11 +34,19 @@ CASES: dict[str, tuple[Callable[[int], Interface], str]] = {
     "SGLang": (SglangStorage, "fast_file"),
     "LMCache": (L2Adapter, "fs_native"),
 }
-BLOCKS, QUICK_BLOCKS = 32, 2
+BLOCKS = 32
+QUICK_BLOCKS = 2
 # Sizes in prompts. KVKeep's fill exceeds its disk even when compressed, so that it evicts from the first turn on.
-MEMORY, WORKING_SET, DISK, FILL = 16, 48, 80, 120
+MEMORY = 16
+WORKING_SET = 48
+DISK = 80
+FILL = 120
 # Requests.
-STORE_EVERY, WARM_UP, LEAD_IN, TIMED, COMPARED = 5, 60, 15, 60, 2
+STORE_EVERY = 5
+WARM_UP = 60
+LEAD_IN = 15
+TIMED = 60
+COMPARED = 2
 COUNTERS = ("put_parts", "put_refused_parts", "write_behind_dropped", "evicted_parts")
 HEAP_BYTES = 256 << 20
 """The part of KVKeep's memory that is not its DRAM tier: heap, index and the client's buffers."""
@@ -48,7 +56,9 @@ class Load:
     """The sequence of requests, which is the same for every store."""
 
     def __init__(self, interface: Interface) -> None:
-        self._interface, self._random, self._prompts = interface, random.Random(1), 0
+        self._interface = interface
+        self._random = random.Random(1)
+        self._prompts = 0
 
     def store_new(self) -> int:
         self._prompts += 1
@@ -59,7 +69,8 @@ class Load:
         return self._interface.count if self._interface.store(prompt) else 0
 
     def _load(self, compare_all: bool = False) -> int:
-        interface, prompt = self._interface, self._prompts - self._random.randrange(WORKING_SET)
+        interface = self._interface
+        prompt = self._prompts - self._random.randrange(WORKING_SET)
         interface.clear(compare_all)
         hits = interface.load(prompt)
         assert interface.holds(prompt, hits, compare_all), f"prompt {prompt} was loaded with wrong bytes"
@@ -69,13 +80,17 @@ class Load:
 
     def run(self, requests: int) -> dict[str, float]:
         stores = requests // STORE_EVERY
-        began, storing, stored, loaded = time.perf_counter(), 0.0, 0, 0
+        began = time.perf_counter()
+        storing = 0.0
+        stored = 0
+        loaded = 0
         for _ in range(stores):
             before = time.perf_counter()
             stored += self.store_new()
             storing += time.perf_counter() - before
             loaded += sum(self._load() for _ in range(STORE_EVERY - 1))
-        seconds, block_gb = time.perf_counter() - began, BLOCK_BYTES / 1e9
+        seconds = time.perf_counter() - began
+        block_gb = BLOCK_BYTES / 1e9
         return {
             "gb_per_s": (stored + loaded) * block_gb / seconds,
             "store_gb_per_s": stored * block_gb / storing,
@@ -180,7 +195,8 @@ def main() -> None:
     logging.disable(logging.WARNING)
     # A garbage collection in a fork would copy all imported modules.
     gc.freeze()
-    results, blocks = Results(flags.json), QUICK_BLOCKS if flags.quick else BLOCKS
+    results = Results(flags.json)
+    blocks = QUICK_BLOCKS if flags.quick else BLOCKS
     for case in flags.only:
         kind, peer = CASES[case]
         stores = [OURS] if flags.alone else [OURS, peer]

@@ -55,7 +55,8 @@ def lmcache(words: list[str], log: Path) -> None:
 
 def figures_of(phase: dict[str, Any], kib: int) -> dict[str, float]:
     """LMCache averages the rates of its rounds, which hides slow ones. That figure also counts failed keys, so it is void if there are any."""
-    call, succeeded = phase["operation"].lower(), phase["total_success"] / phase["total_keys"]
+    call = phase["operation"].lower()
+    succeeded = phase["total_success"] / phase["total_keys"]
     overall = succeeded * phase["keys_per_round"] * kib * 1024 / phase["duration_avg_ms"] / 1e6
     return {
         f"{call}_gb_per_s": phase["throughput_avg_mbps"] * (1 << 20) / 1e9 if succeeded == 1 else overall,
@@ -66,7 +67,8 @@ def figures_of(phase: dict[str, Any], kib: int) -> dict[str, float]:
 
 def measure(store: str, kib: int, keys: int, rounds: int) -> dict[str, float]:
     with folder_on_disk() as folder, adapter_of(store, Path(folder)) as adapter:
-        log, output = Path(folder, "lmcache.log"), Path(folder, "result.json")
+        log = Path(folder, "lmcache.log")
+        output = Path(folder, "result.json")
         words = f"bench l2 --num-keys {keys} --data-size-kb {kib} --rounds {rounds} --lookup-max-hit-rate 1".split()
         words += ["--no-skip-verify", "--format", "json", "--output", str(output), "--l2-adapter", json.dumps(adapter)]
         run = multiprocessing.get_context("fork").Process(target=lmcache, args=(words, log))

@@ -60,8 +60,10 @@ def from_transformers(share: float) -> Iterator[Series]:
     transformers.logging.disable_progress_bar()
     for name, load, counts in (("SmolLM2-135M", smol, (120, 60, 20)), ("random MoE", experts, (400, 350, 100))):
         for dtype, count in zip((torch.bfloat16, torch.float32, torch.float16), counts, strict=True):
-            model, numbers = load(dtype), random.Random(1)
-            reference, changed = compute(model), {}
+            model = load(dtype)
+            numbers = random.Random(1)
+            reference = compute(model)
+            changed = {}
             for change, applied in changes_of(model):
                 with applied:
                     changed[change] = compute(model)
@@ -82,7 +84,8 @@ def in_another_way(model: torch.nn.Module, numbers: random.Random, length: int) 
     model.set_attn_implementation(numbers.choice(("sdpa", "eager")))
     if hasattr(model.config, "num_experts"):
         model.set_experts_implementation(numbers.choice(("eager", "grouped_mm")))
-    vocabulary, batch = model.config.vocab_size, numbers.choice((1, 1, 2, 3, 5, 8))
+    vocabulary = model.config.vocab_size
+    batch = numbers.choice((1, 1, 2, 3, 5, 8))
     rows = [numbers.choices(range(vocabulary), k=PROBE_TOKENS) for _ in range(batch)]
     rows[place := numbers.randrange(batch)] = probe_ids(PROBE_TOKENS, vocabulary)
     cuts = sorted(numbers.sample(range(1, PROBE_TOKENS), numbers.randrange(4)))
@@ -100,12 +103,14 @@ def in_another_way(model: torch.nn.Module, numbers: random.Random, length: int) 
 
 def changes_of(model: torch.nn.Module) -> Iterator[tuple[str, contextlib.AbstractContextManager[None]]]:
     """Yields the name of each change, and a context in which the model has it."""
-    layers, theta = model.model.layers, model.config.rope_parameters["rope_theta"]
+    layers = model.model.layers
+    theta = model.config.rope_parameters["rope_theta"]
     context = model.config.max_position_embeddings
 
     @contextlib.contextmanager
     def rope(**parameters: Any) -> Iterator[None]:
-        before, config = model.model.rotary_emb, copy.deepcopy(model.config)
+        before = model.model.rotary_emb
+        config = copy.deepcopy(model.config)
         config.rope_parameters |= parameters
         config.max_position_embeddings = int(context * parameters.get("factor", 1))
         model.model.rotary_emb = type(before)(config)
@@ -189,7 +194,8 @@ def main() -> None:
     titles = []
     for source in arguments.sources or SOURCES:
         for series in SOURCES[source](arguments.share):
-            stored, tolerance = series.reference, series.tolerance or tolerance_of(series.dtype)
+            stored = series.reference
+            tolerance = series.tolerance or tolerance_of(series.dtype)
             distances = [sketch.distance(stored) for sketch in series.unchanged]
             titles.append(title := f"{source}, {series.name}, {str(series.dtype).removeprefix('torch.')}")
             figures = (f"{each:.2g}" for each in (statistics.median(distances), max(distances), tolerance))

@@ -23,7 +23,8 @@ from transformers import AutoModelForCausalLM
 def measure(name: str, work: Callable[[], object], times: int) -> None:
     seconds = []
     for _ in range(times):
-        wall, cpu = time.perf_counter(), time.process_time()
+        wall = time.perf_counter()
+        cpu = time.process_time()
         work()
         seconds.append((time.perf_counter() - wall, time.process_time() - cpu))
     print(f"| {name} |", *(f"{1e3 * statistics.median(each):.1f} |" for each in zip(*seconds)))
@@ -33,7 +34,8 @@ def measure(name: str, work: Callable[[], object], times: int) -> None:
 def main(endpoint: str) -> None:
     torch.set_num_threads(1)
     model = AutoModelForCausalLM.from_pretrained("HuggingFaceTB/SmolLM2-135M-Instruct")
-    ids, tensors = torch.arange(100, 230)[None], list(model.parameters())
+    ids = torch.arange(100, 230)[None]
+    tensors = list(model.parameters())
     cache = model(ids, logits_to_keep=1).past_key_values
     with PrefixStore(model, endpoint) as store:
         assert store.namespace.ready(30) and store.save(ids, cache) == 128

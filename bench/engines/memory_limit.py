@@ -30,9 +30,12 @@ def limited_groups(count: int, limit_bytes: int) -> Iterator[list[Path]]:
         try:
             if "memory" in own:
                 parent = MOUNT / "memory" / own["memory"].lstrip("/")
-                limit, swap = "memory.limit_in_bytes", "memory.swappiness"
+                limit = "memory.limit_in_bytes"
+                swap = "memory.swappiness"
             else:
-                parent, limit, swap = MOUNT / own[""].lstrip("/"), "memory.max", "memory.swap.max"
+                parent = MOUNT / own[""].lstrip("/")
+                limit = "memory.max"
+                swap = "memory.swap.max"
                 _enable_controller(parent, undo)
             groups = [_create(parent, undo) for _ in range(count)]
             for group in groups:

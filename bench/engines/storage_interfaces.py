@@ -53,7 +53,8 @@ class Interface(ABC):
         source, target = memory.view(torch.int64).unflatten(1, (2, count, -1)).unbind(1)
         # These values compress like a KV cache.
         source.view(torch.bfloat16).normal_(generator=torch.Generator().manual_seed(1))
-        self._source, self._target = source.numpy(), target.numpy()
+        self._source = source.numpy()
+        self._target = target.numpy()
         self._unmarked = self._source[..., ::WORDS_PER_MARK].copy()
 
     @abstractmethod
@@ -94,7 +95,8 @@ class L2Adapter(Interface):
         super().__init__(count, self._memory[None])
         shape = torch.Size([BLOCK_BYTES // 2])
         for each in self._objects[0] + self._objects[1]:
-            each.meta.shape, each.meta.dtype = shape, torch.bfloat16
+            each.meta.shape = shape
+            each.meta.dtype = torch.bfloat16
         self._layouts = {0: MemoryLayoutDesc([shape], [torch.bfloat16])}
 
     def open(self, store: str, place: str) -> None:

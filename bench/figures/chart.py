@@ -8,7 +8,8 @@ from statistics import mean
 
 from .curves import Spread
 
-WIDTH, MARGIN = 840, 24
+WIDTH = 840
+MARGIN = 24
 LETTER_WIDTH = 7
 VALUES_WIDTH = 44
 PANEL_GAP = 50

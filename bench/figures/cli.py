@@ -38,7 +38,8 @@ def _show(finished: Result) -> None:
 
 def _measure(flags: argparse.Namespace, root: Path, parts: Sequence[Part]) -> None:
     if flags.quick:
-        origin, folder = {}, root / "target/bench/quick"
+        origin = {}
+        folder = root / "target/bench/quick"
         shutil.rmtree(folder, ignore_errors=True)
     else:
         origin = results.origin(root)

@@ -65,7 +65,9 @@ def codecs(output: Any) -> Rounds:
 
 
 def _parts() -> Iterator[Part]:
-    speed, once, short = report("gb_per_s"), "--quick --pairs 1", "--mib 128 --rounds 5 --window-ms 20"
+    speed = report("gb_per_s")
+    once = "--quick --pairs 1"
+    short = "--mib 128 --rounds 5 --window-ms 20"
     for size, rounds in L2_CASES:
         command = f"{SCRIPT} bench/engines/bench_lmcache.py --only {size}-{rounds}"
         yield Part(f"l2-{size}-{rounds}", command, pairs, quick=once)

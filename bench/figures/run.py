@@ -41,7 +41,9 @@ def offline() -> list[str]:
 class Run:
     def __init__(self, root: Path, folder: Path, is_quick: bool) -> None:
         """`folder` holds the finished parts, and the output of each command."""
-        self._root, self._folder, self._is_quick = root, folder, is_quick
+        self._root = root
+        self._folder = folder
+        self._is_quick = is_quick
         self._progress = folder / "finished.json"
         self.finished: Result = results.read(self._progress) if self._progress.exists() else {}
         programs = os.environ.get("KVKEEP_PROGRAMS", root / "target/release")
@@ -76,14 +78,16 @@ class Run:
         self._progress.unlink(missing_ok=True)
 
     def _measure(self, part: Part) -> Result:
-        log, output = self._folder / f"{part.name}.log", self._folder / f"{part.name}.json"
+        log = self._folder / f"{part.name}.log"
+        output = self._folder / f"{part.name}.json"
         for words, install in INSTALLS.items():
             if words in part.command and words not in self._installed:
                 self._shell(install, log)
                 self._installed.add(words)
         command = f"{part.command} {part.quick if self._is_quick else part.whole}".strip()
         output.unlink(missing_ok=True)
-        began, load = time.monotonic(), os.getloadavg()[0]
+        began = time.monotonic()
+        load = os.getloadavg()[0]
         self._shell(
             f"{command} {part.output_flag} {output.relative_to(self._root)}", log, offline() if part.is_offline else []
         )

@@ -8,7 +8,9 @@ from .markdown import table
 from .parts import DEVICE_CASES, INTERFACES, L2_CASES, TRACES, WORKLOADS
 from .results import FOLDER, Result, Samples, name_of
 
-OURS, SPEED, MISSING = "KVKeep", "gb_per_s", "not measured"
+OURS = "KVKeep"
+SPEED = "gb_per_s"
+MISSING = "not measured"
 UNPUBLISHED = "No run is published."
 CALLS = ("store", "load")
 CAPACITIES = (1, 2, 5, 10, 20, 50)
@@ -27,7 +29,10 @@ class Row:
         draw: Callable[..., Bars] | None = None,
     ) -> None:
         """`show` makes a cell from the part's samples and the `arguments`, and `draw` the bars of a chart."""
-        self.label, self.part, self._show, self._arguments = label, part, show, arguments
+        self.label = label
+        self.part = part
+        self._show = show
+        self._arguments = arguments
         self._draw = draw
 
     def cell(self, result: Result) -> str:
@@ -197,7 +202,8 @@ def cluster() -> Iterator[Row]:
 
 def pooling() -> Iterator[Row]:
     def show(samples: Samples, case: str) -> str:
-        [ours], [single] = samples[case]["cluster_hit"], samples[case]["one_node_hit"]
+        [ours] = samples[case]["cluster_hit"]
+        [single] = samples[case]["one_node_hit"]
         return f"**{ours / single:.3f}** ({100 * ours:.1f} % against {100 * single:.1f} %)"
 
     for trace in TRACES:

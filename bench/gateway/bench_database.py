@@ -22,20 +22,24 @@ from inputs import user
 from programs import Gateway, Server
 from scripted_engine import MODEL, ScriptedEngine
 
-MESSAGE_BYTES, TURNS, CONTEXT_BYTES = 500, 10, 128_000
+MESSAGE_BYTES = 500
+TURNS = 10
+CONTEXT_BYTES = 128_000
 
 
 class Site(contextlib.ExitStack):
     def __init__(self, store: str) -> None:
         super().__init__()
-        self.engine, self.server = self.enter_context(ScriptedEngine()), self.enter_context(Server())
+        self.engine = self.enter_context(ScriptedEngine())
+        self.server = self.enter_context(Server())
         self.postgres = self.enter_context(Postgres()) if store == "postgres" else None
         self.database = self.postgres and self.postgres.new_database()
         if store == "sqlite":
             self.database = Sqlite(Path(self.enter_context(tempfile.TemporaryDirectory(dir="/var/tmp"))))
         flags = self.database.flags if self.database else ()
         self.gateway = self.enter_context(Gateway(self.engine.url, self.server.endpoint, *flags))
-        self.connection, self.sent = HTTPConnection(self.gateway.host, 8100), 0
+        self.connection = HTTPConnection(self.gateway.host, 8100)
+        self.sent = 0
 
     def call(self, path: str, method: str = "POST", **body: object) -> Any:
         self.connection.request(method, f"/v1/{path}", json.dumps(body).encode())
@@ -65,14 +69,16 @@ class Site(contextlib.ExitStack):
         """Fills in the milliseconds of each program for one of `count` operations."""
 
         def clocks() -> dict[tuple[str, int], float]:
-            found, postgres = {}, [("postgres", pid) for pid in self.postgres.pids()] if self.postgres else []
+            found = {}
+            postgres = [("postgres", pid) for pid in self.postgres.pids()] if self.postgres else []
             for name, pid in [("gateway", self.gateway.process.pid), ("kvkeepd", self.server.process.pid), *postgres]:
                 with contextlib.suppress(OSError):
                     # What clock_getcpuclockid returns.
                     found[name, pid] = time.clock_gettime(~pid << 3 | 2)
             return found
 
-        before, spent = clocks(), dict.fromkeys(("gateway", "postgres", "kvkeepd"), 0.0)
+        before = clocks()
+        spent = dict.fromkeys(("gateway", "postgres", "kvkeepd"), 0.0)
         yield spent
         for key, seconds in clocks().items():
             spent[key[0]] += 1000 * (seconds - before.get(key, 0)) / count
@@ -92,7 +98,8 @@ def turns(store: str, chats: int = 200) -> None:
         middle = site.size()
         for number in range(3 * chats):
             site.chat(f"other {number}", 1)
-        long, short = (middle - empty) / chats, (site.size() - middle) / (3 * chats)
+        long = (middle - empty) / chats
+        short = (site.size() - middle) / (3 * chats)
     each = (long - short) / (TURNS - 1)
     print(f"{store}: {rate(spent)}")
     print(f"{store}: {each:.0f} bytes per turn, and {short - each:.0f} per conversation with a new user")
@@ -119,12 +126,14 @@ def rate(spent: Mapping[str, float]) -> str:
 
 def length(store: str, count: int = 100) -> None:
     with Site(store) as site:
-        site.engine.context, done = CONTEXT_BYTES, 0
+        site.engine.context = CONTEXT_BYTES
+        done = 0
         options = {"conversation": site.call("conversations")["id"], "truncation": "auto"}
         for turn in (500, 5000):
             for _ in range(turn - count - done):
                 site.turn(**options)
-            site.sent, done = 0, turn
+            site.sent = 0
+            done = turn
             with site.cpu(count) as spent:
                 for _ in range(count):
                     site.turn(**options)
@@ -134,7 +143,9 @@ def length(store: str, count: int = 100) -> None:
 def resent(store: str) -> None:
     for style in ("id", "items", "references"):
         with Site(store) as site:
-            empty, history, previous = site.size(), [], None
+            empty = site.size()
+            history = []
+            previous = None
             for _ in range(100):
                 history += user(message())
                 reply = site.turn(previous_response_id=previous) if style == "id" else site.turn(input=history)

@@ -27,7 +27,8 @@ from llama_stack import Stack, ask, opening, text
 from programs import llama
 from tiny_models import write_model
 
-HISTORY_TOKENS, SYSTEM_TOKENS = 4096, 1024
+HISTORY_TOKENS = 4096
+SYSTEM_TOKENS = 1024
 ENGINE_FLAGS = ("--parallel", "1", "--ctx-size", "5120", "--cache-ram", "0")
 QUESTION = "And the first room?"
 CONNECTED = "the KV cache is in namespace"
@@ -46,11 +47,14 @@ def prose(engine: programs.LlamaServer, tokens: int) -> str:
 
 def post(url: str, body: object, until: bytes = b"") -> tuple[float, list[str]]:
     """Returns the milliseconds until the first line with `until`, and the whole reply."""
-    address, data = urlsplit(url), json.dumps(body).encode()
+    address = urlsplit(url)
+    data = json.dumps(body).encode()
     connection = http.client.HTTPConnection(address.netloc)
     began = time.perf_counter()
     connection.request("POST", address.path, data, {"Content-Type": "application/json"})
-    reply, lines, elapsed = connection.getresponse(), [], None
+    reply = connection.getresponse()
+    lines = []
+    elapsed = None
     for line in reply:
         if elapsed is None and until in line:
             elapsed = 1e3 * (time.perf_counter() - began)
@@ -89,7 +93,8 @@ def read_time(data: bytes, folder: Path) -> float:
         os.fsync(file.fileno())
         os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
         file.seek(0)
-        buffer, began = bytearray(8 << 20), time.perf_counter()
+        buffer = bytearray(8 << 20)
+        began = time.perf_counter()
         while file.readinto(buffer):
             pass
         return 1e3 * (time.perf_counter() - began)
@@ -113,7 +118,9 @@ def restart(options: argparse.Namespace) -> None:
         history = prose(stack.engine, HISTORY_TOKENS - 45)
         computed, first = respond(history)
         stack.stop_gateway()
-        state, data, copy = saved_slot(stack).read_bytes(), stack.server.folder / "data", stack.server.folder / "copy"
+        state = saved_slot(stack).read_bytes()
+        data = stack.server.folder / "data"
+        copy = stack.server.folder / "copy"
         stack.server.stop()
         subprocess.run(["cp", "-a", "--sparse=always", data, copy], check=True)
         stack.server.start()
@@ -220,13 +227,16 @@ def disk(options: argparse.Namespace) -> None:
         return sum(each["nvme_bytes"] for each in listed)
 
     with real_stack(options, "--durable") as stack, stack.gateway.client() as client:
-        prompt, files, tokens = prose(stack.engine, SYSTEM_TOKENS), 0, 0
+        prompt = prose(stack.engine, SYSTEM_TOKENS)
+        files = 0
+        tokens = 0
         for n in range(20):
             conversation = client.conversations.create().id
             for words in (f"Room {n} interests me. How many chairs does it have?", "And where does its door face?"):
                 fields = {"model": "m", "instructions": prompt, "temperature": 0, "max_output_tokens": 24}
                 usage = client.responses.create(conversation=conversation, input=words, **fields).usage
-            files, tokens = files + saved_slot(stack).stat().st_size, tokens + usage.total_tokens
+            files = files + saved_slot(stack).stat().st_size
+            tokens = tokens + usage.total_tokens
         stack.stop_gateway()
         stack.server.stop()
         stack.server.start()

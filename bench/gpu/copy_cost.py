@@ -56,7 +56,8 @@ def compare(driver: ctypes.CDLL, server: Kvkeepd, model: str, rounds: int) -> No
             if number == WARM_ROUNDS:
                 warm_bytes = gpus["direct"].direct_bytes
             for path, gpu in gpus.items():
-                region, keys = gpu.region(address, size), [os.urandom(32) for _ in range(blocks)]
+                region = gpu.region(address, size)
+                keys = [os.urandom(32) for _ in range(blocks)]
                 slices = [region.slice(n * row, row, stride=blocks * row, count=layers) for n in range(blocks)]
                 with measured(server, costs["save", path], size):
                     assert ns.put_from(keys, slices, call=kvkeep.Call(deadline=60)).all_kept

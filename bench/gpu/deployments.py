@@ -113,7 +113,8 @@ def _engine(name: str, deployment: Deployment, server: Server, folder: Path, log
     if deployment.model in architectures.CONFIGS:
         model = architectures.model(deployment.model, folder)
     else:
-        model, settings["tensor_parallel_size"] = os.environ[deployment.model], torch.cuda.device_count()
+        model = os.environ[deployment.model]
+        settings["tensor_parallel_size"] = torch.cuda.device_count()
     if name == "EAGLE":
         settings["speculative_config"] = settings["speculative_config"] | {"model": architectures.eagle_draft(folder)}
     # These models compute a prompt faster than any store can load it.

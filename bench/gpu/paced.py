@@ -70,7 +70,8 @@ def _core(folder: Path, transfer: dict[str, Any] | None, gpu_tokens: int) -> Any
 def _with_engine(work: Callable[[Engine], T], store: Store, capacity: Capacity, options: stores.Settings) -> T:
     dram, disk = (tokens * MODEL.token_bytes * MODEL.ranks for tokens in (capacity.dram, capacity.disk))
     with contextlib.ExitStack() as stack:
-        folder, transfer = Path(stack.enter_context(tempfile.TemporaryDirectory())), None
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        transfer = None
         if store is Store.KVKEEP:
             server = stack.enter_context(Server(folder / "node", dram=str(dram), nvme=str(disk))).start()
             transfer = stores.connector(server.endpoint, **options)
@@ -112,7 +113,8 @@ def traffic() -> Iterator[dict[str, object]]:
 
 def hits() -> Iterator[dict[str, object]]:
     lengths, tries = (HIT_TOKENS[:1], 1) if ON_DEVICE else (HIT_TOKENS, TRIES)
-    work, capacity = partial(workloads.hits, lengths=lengths, tries=tries), replace(CAPACITY, gpu=2 * HIT_TOKENS[-1])
+    work = partial(workloads.hits, lengths=lengths, tries=tries)
+    capacity = replace(CAPACITY, gpu=2 * HIT_TOKENS[-1])
     names = ["default"] if ON_DEVICE else list(HIT_OPTIONS)
     results = {name: _run(work, Store.KVKEEP, capacity, **HIT_OPTIONS[name]) for name in names}
     for tokens, is_busy in results["default"]:

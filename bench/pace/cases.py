@@ -55,7 +55,8 @@ def _import_vllm(source: Path, bytecode: Path, modules: Sequence[str]) -> None:
         os.environ.setdefault(level, "ERROR")
     logging.basicConfig(level=os.environ["VLLM_LOGGING_LEVEL"])
     sys.path.insert(0, str(source))
-    sys.dont_write_bytecode, sys.pycache_prefix = False, str(bytecode)
+    sys.dont_write_bytecode = False
+    sys.pycache_prefix = str(bytecode)
     gc.disable()
     importlib.import_module("pace.core").preload()
     for module in modules:

@@ -59,7 +59,8 @@ def _parser() -> argparse.ArgumentParser:
 
 
 def _setup(targets: Targets, capacity: Capacity) -> str:
-    model, hardware = targets.model, targets.hardware
+    model = targets.model
+    hardware = targets.hardware
     gb = model.token_bytes * model.ranks / 1e9
     load, save, read, write = (f"{cost * 1e9:.3f}" for cost in hardware.cpu_per_byte)
     return (

@@ -25,7 +25,8 @@ class Clock:
 
     def __init__(self, machine: Machine, charges_cpu: bool) -> None:
         """`charges_cpu`: the CPU time of the engine's thread takes simulated time."""
-        self._machine, self._charges_cpu = machine, charges_cpu
+        self._machine = machine
+        self._charges_cpu = charges_cpu
         self.is_paced = False
         """Never run faster than real time, on which the time limits of the SDK and the server depend."""
         self._actions: list[tuple[float, int, Callable[[], object]]] = []
@@ -44,11 +45,13 @@ class Clock:
     def counting(self, counts: bool) -> Iterator[None]:
         """Tells the engine's work from that of the simulation."""
         counted = self._counts_since is not None
-        self._cpu, self._counts_since = self.cpu_seconds(), time.thread_time() if counts else None
+        self._cpu = self.cpu_seconds()
+        self._counts_since = time.thread_time() if counts else None
         try:
             yield
         finally:
-            self._cpu, self._counts_since = self.cpu_seconds(), time.thread_time() if counted else None
+            self._cpu = self.cpu_seconds()
+            self._counts_since = time.thread_time() if counted else None
 
     def now(self) -> float:
         """The engine's thread is ahead of the machine by its CPU time since it last waited."""
@@ -63,8 +66,10 @@ class Clock:
 
     def wait_until(self, moment: float, is_over: Callable[[], object] = lambda: False) -> None:
         with self.counting(False):
-            host, earliest = self._machine.host, self.now()
-            moment, self._cpu_at_last_wait = max(moment, earliest), self._cpu
+            host = self._machine.host
+            earliest = self.now()
+            moment = max(moment, earliest)
+            self._cpu_at_last_wait = self._cpu
             offset = real_time() - host.now
             while True:
                 due = max(self._machine.settle(), host.now + host.tick)

@@ -47,7 +47,8 @@ class Contents:
     def plan(self, spans: dict[str, tuple[int, int]]) -> tuple[list[Blocks], list[Blocks]]:
         """Returns the blocks that a step checks, and those that it writes. A prefix is checked when its request
         begins or resumes, and again in its last step."""
-        reads, writes = [], []
+        reads = []
+        writes = []
         groups = self._scheduler.kv_cache_config.kv_cache_groups
         for name, (start, end) in spans.items():
             request = self._scheduler.requests[name]
@@ -55,7 +56,8 @@ class Contents:
             checks = self._expected.get(name) != (start, request.num_preemptions) or end == len(digests) - 1
             self._expected[name] = (end, request.num_preemptions)
             for group, table in zip(groups, self._scheduler.kv_cache_manager.get_block_ids(name), strict=True):
-                size, ids = group.block_size, np.array(table)
+                size = group.block_size
+                ids = np.array(table)
                 ends = digests[size - 1 :: size]
                 read = slice(max(0, start - (group.sliding_window_reach or start)) // size, start // size)
                 if checks:

@@ -21,8 +21,10 @@ from .workers import Workers
 if TYPE_CHECKING:
     from .rig import Rig
 
-_MAX_RUNNING, _MAX_TOKENS = 1024, 1 << 22
-_CHUNK_BYTES, _CHUNKS = gpu._CHUNK_BYTES, gpu.STAGING_BYTES // gpu._CHUNK_BYTES
+_MAX_RUNNING = 1024
+_MAX_TOKENS = 1 << 22
+_CHUNK_BYTES = gpu._CHUNK_BYTES
+_CHUNKS = gpu.STAGING_BYTES // gpu._CHUNK_BYTES
 
 
 def preload() -> None:
@@ -48,12 +50,15 @@ def _config(folder: Path, model: Model, gpu_tokens: int, transfer: dict[str, Any
         kv_transfer_config=transfer and configs.KVTransferConfig(kv_role="kv_both", **transfer),
         device_config=configs.DeviceConfig("cpu"),
     )
-    config.device_config.device_type, config.scheduler_config.async_scheduling = "cuda", True
+    config.device_config.device_type = "cuda"
+    config.scheduler_config.async_scheduling = True
     config.parallel_config.tensor_parallel_size = config.parallel_config.world_size = model.ranks
     cache = config.cache_config
     cache.cache_dtype = "fp8" if model.is_fp8 else "auto"
     # The workers allocate an extensible cache themselves, without the warm-up that would measure its size.
-    cache.block_size, cache.enable_extensible_kv_cache, cache.kv_cache_layout = model.block_tokens, False, None
+    cache.block_size = model.block_tokens
+    cache.enable_extensible_kv_cache = False
+    cache.kv_cache_layout = None
     cache.num_gpu_blocks_override = (length // model.block_tokens + 1) * len(model.kinds)
     return config
 

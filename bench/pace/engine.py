@@ -39,7 +39,9 @@ class Job:
 class Engine:
     def __init__(self, core: Any, clock: Time, idle_pause: float = 0.001) -> None:
         """`idle_pause`: follows a step that computes nothing, as in vLLM's own loop."""
-        self.core, self.clock, self._idle_pause = core, clock, idle_pause
+        self.core = core
+        self.clock = clock
+        self._idle_pause = idle_pause
         self.jobs: dict[str, Job] = {}
         """The unfinished ones."""
         self.counters: Counter[str] = Counter()
@@ -51,7 +53,8 @@ class Engine:
         from vllm import SamplingParams
         from vllm.v1.request import Request
 
-        name, params = f"request-{next(_NUMBERS)}", SamplingParams(max_tokens=tokens, ignore_eos=True, detokenize=False)
+        name = f"request-{next(_NUMBERS)}"
+        params = SamplingParams(max_tokens=tokens, ignore_eos=True, detokenize=False)
         known = {"block_hashes": list(hashes)} if hashes else {}
         # vLLM hashes a prompt on another thread.
         request = Request(name, prompt, params, None, block_hasher=self.core.request_block_hasher, **known)
@@ -130,5 +133,6 @@ class Engine:
                     self._finish(job, str(output.finish_reason))
 
     def _finish(self, job: Job, reason: str) -> None:
-        job.ended, job.finish_reason = self.clock.now(), reason
+        job.ended = self.clock.now()
+        job.finish_reason = reason
         del self.jobs[job.name]

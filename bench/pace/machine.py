@@ -48,7 +48,8 @@ class Machine:
 
     def __init__(self, folder: Path, scale: float, gpus: int, tick: float) -> None:
         """`scale`: the simulated bytes for which a real one stands. `tick`: the clock's resolution for transfers."""
-        self.scale, self._gpus = scale, gpus
+        self.scale = scale
+        self._gpus = gpus
         file = folder / "host"
         file.write_bytes(bytes(_HOST_FILE_BYTES))
         os.environ["PACE_HOST"] = str(file)
@@ -58,7 +59,8 @@ class Machine:
         self._driver.pace_compute.restype = self._driver.pace_settle.restype = ctypes.c_double
         self._driver.pace_copy.restype = ctypes.c_double
         self.host: _Host = self._driver.pace_host().contents
-        self.host.tick, self.host.moves_bytes = tick, True
+        self.host.tick = tick
+        self.host.moves_bytes = True
         self.host.scale = scale
         self.watch(0)
 

@@ -84,7 +84,8 @@ def traffic(work: Workload, hardware: Hardware, store: Store, settings: Settings
     points = load.measure()
     engine.drain()
     distinct = len({each for job in load.jobs for each in job.block_hashes}) * model.part_bytes * rig.model.ranks
-    measured, starts = load.jobs[-work.requests * len(points) :], engine.core.model_executor.starts
+    measured = load.jobs[-work.requests * len(points) :]
+    starts = engine.core.model_executor.starts
     cached = sum(starts[job.name].cached_tokens for job in measured) / sum(len(job.prompt) for job in measured)
     return Served(points, [rig.machine.moved(way) / distinct for way in Way], cached)
 
@@ -117,7 +118,9 @@ def copies(model: Model, tokens: int) -> float:
 
 def cpu_per_byte(model: Model, has_disk: bool, direct_copies: bool = True) -> tuple[float, float]:
     """Returns the CPU seconds of server and SDK for a loaded and a saved byte, with one rank's blocks at real size."""
-    tokens, rounds, random = 1024, 5, Random(0)
+    tokens = 1024
+    rounds = 5
+    random = Random(0)
     rig = Rig(replace(model, ranks=1), measures=True, part_bytes=model.part_bytes)
 
     def used() -> float:
@@ -128,7 +131,8 @@ def cpu_per_byte(model: Model, has_disk: bool, direct_copies: bool = True) -> tu
         # The link takes no time, since polling a clock that stands still would count.
         rig.machine.set_speed(None)
         engine.forget()
-        cpu, size = used(), rig.machine.moved(way)
+        cpu = used()
+        size = rig.machine.moved(way)
         engine.answer(prompt)
         return (used() - cpu) / (rig.machine.moved(way) - size)
 
@@ -156,7 +160,10 @@ class ConnectorTime:
     """Measures the CPU time of the engine's thread in the connectors of the scheduler and the first rank."""
 
     def __init__(self, rig: Rig, engine: Engine) -> None:
-        self._clock, self._engine, self._seconds, self._is_inside = rig.clock, engine, 0.0, False
+        self._clock = rig.clock
+        self._engine = engine
+        self._seconds = 0.0
+        self._is_inside = False
         for connector in (engine.core.scheduler.connector, engine.core.model_executor.workers[0].connector):
             for name, _ in inspect.getmembers(type(connector), inspect.isfunction):
                 if not name.startswith("_"):
@@ -171,9 +178,11 @@ class ConnectorTime:
         def timed(*args: object, **kwargs: object) -> Any:
             if self._is_inside:
                 return method(*args, **kwargs)
-            self._is_inside, began = True, self._clock.cpu_seconds()
+            self._is_inside = True
+            began = self._clock.cpu_seconds()
             result = method(*args, **kwargs)
-            self._is_inside, self._seconds = False, self._seconds + self._clock.cpu_seconds() - began
+            self._is_inside = False
+            self._seconds = self._seconds + self._clock.cpu_seconds() - began
             return result
 
         return timed
@@ -202,7 +211,8 @@ def queue_step(model: Model) -> float:
         engine.add(stored.prompt, hashes=stored.block_hashes)
         if number % 10 == 9:
             engine.step()
-    meter, longest = ConnectorTime(rig, engine), 0.0
+    meter = ConnectorTime(rig, engine)
+    longest = 0.0
     for _ in range(200):
         time.sleep(0.1)
         longest = max(longest, meter.of_step())

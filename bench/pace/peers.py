@@ -25,7 +25,8 @@ class TimedCopies(OffloadingWorker):
 
     def __init__(self, rig: Rig, rank: int) -> None:
         self._is_last = rank == rig.model.ranks - 1
-        self._machine, self._clock = rig.machine, rig.clock
+        self._machine = rig.machine
+        self._clock = rig.clock
         self._free_at = {Way.LOAD: 0.0, Way.SAVE: 0.0}
         self._expedited_until = 0.0
         self._running: dict[int, tuple[float, Any]] = {}

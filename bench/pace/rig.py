@@ -53,7 +53,8 @@ class Rig:
             "nvme.segment_bytes": "64MiB",
             **({"nvme.bytes": disk_bytes} if disk_bytes else {"nvme.off": True}),
         }
-        file, memory = self.folder / "kvkeep.toml", Path(tempfile.mkdtemp())
+        file = self.folder / "kvkeep.toml"
+        memory = Path(tempfile.mkdtemp())
         file.write_text("".join(f"{name} = {json.dumps(value)}\n" for name, value in settings.items()))
         self.server = Kvkeepd("--config", file, data=data, memory=memory, environment=self.machine.server_environment)
         self.restart_server()

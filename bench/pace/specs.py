@@ -29,7 +29,9 @@ class Model:
     is_fp8: bool = False
     """The KV cache has one byte for each value, instead of the two of bf16."""
 
-    HEAD_SIZE, FLOPS, MEMORY_RATE = 128, 600e12, 3e12
+    HEAD_SIZE = 128
+    FLOPS = 600e12
+    MEMORY_RATE = 3e12
 
     @property
     def value_bytes(self) -> int:

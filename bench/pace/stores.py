@@ -75,7 +75,8 @@ def offloading(dram_bytes: int, files: Path | None, settings: Settings) -> dict[
 def wait_for_saves(engine: Engine, block_tokens: int) -> None:
     """Sends short prompts until KVKeep has saved one."""
     engine.drain()
-    deadline, saved = time.perf_counter() + _CONNECT_SECONDS, engine.counters["save_blocks"]
+    deadline = time.perf_counter() + _CONNECT_SECONDS
+    saved = engine.counters["save_blocks"]
     while engine.counters["save_blocks"] == saved:
         if time.perf_counter() > deadline or engine.counters["errors"]:
             raise RuntimeError(f"the engine saves nothing, with the counters {engine.counters}")

@@ -67,7 +67,9 @@ class Targets:
     """Those of one model. A case runs once, however many targets need it."""
 
     def __init__(self, journal: Journal, model: Model, effort: Effort) -> None:
-        self._journal, self.model, self._effort = journal, model, effort
+        self._journal = journal
+        self.model = model
+        self._effort = effort
         self._served: dict[tuple[Workload, Store, str, int], Future[Served]] = {}
 
     def _run(self, name: str, case: Callable[..., T], *arguments: object) -> Future[T]:

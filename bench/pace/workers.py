@@ -30,7 +30,8 @@ from .specs import ANSWER, PART_BYTES
 if TYPE_CHECKING:
     from .rig import Rig
 
-_SCALED_LAYERS, _WINDOW_TOKENS = 2, 1024
+_SCALED_LAYERS = 2
+_WINDOW_TOKENS = 1024
 
 
 class Backend(AttentionBackend):
@@ -53,11 +54,15 @@ class Worker:
     """One rank, and its model runner."""
 
     def __init__(self, rig: Rig, config: Any, rank: int) -> None:
-        self._rig, self.rank, self.model_runner = rig, rank, self
+        self._rig = rig
+        self.rank = rank
+        self.model_runner = self
         self.vllm_config = own = copy.copy(config)
         own.parallel_config, own.compilation_config = map(copy.copy, (own.parallel_config, own.compilation_config))
-        own.parallel_config.rank, own.compilation_config.static_forward_context = rank, {}
-        self.hooks, self.connector = KVConnector(), None
+        own.parallel_config.rank = rank
+        own.compilation_config.static_forward_context = {}
+        self.hooks = KVConnector()
+        self.connector = None
         backend = LatentBackend if "latent" in rig.model.kinds else Backend
         for layer in self.get_kv_cache_layer_configs():
             module = SimpleNamespace(get_attn_backend=lambda: backend, kv_cache_dtype=own.cache_config.cache_dtype)
@@ -74,9 +79,12 @@ class Worker:
     def get_kv_cache_layer_configs(self) -> dict[str, Any]:
         model = self._rig.model
         if self._rig.machine.scale == 1:
-            layers, heads, size = model.layers, model.kv_heads, model.HEAD_SIZE
+            layers = model.layers
+            heads = model.kv_heads
+            size = model.HEAD_SIZE
         else:
-            layers, heads = _SCALED_LAYERS, 1
+            layers = _SCALED_LAYERS
+            heads = 1
             size = PART_BYTES // (2 * model.value_bytes * layers * model.block_tokens)
         shape = {"block_size": model.block_tokens, "num_kv_heads": heads, "dtype": torch.bfloat16}
         if model.is_fp8:
@@ -197,7 +205,9 @@ class Workers(Executor):
     def _launch(self, step: Any) -> tuple[float, list[list[int]]]:
         """Returns when the step ends, and its tokens."""
         self.steps += 1
-        spans, sampled, clock = {}, [], self._rig.clock
+        spans = {}
+        sampled = []
+        clock = self._rig.clock
         for name, tokens in step.num_scheduled_tokens.items():
             request = self._scheduler.requests[name]
             spans[name] = (request.num_computed_tokens - tokens, request.num_computed_tokens)

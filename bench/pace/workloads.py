@@ -63,7 +63,9 @@ class Point:
 class Requests:
     def __init__(self, trace: Trace, working_set: int, requests: int, seed: int = 1) -> None:
         """`requests`: for each number of clients. `working_set`: the tokens of all contexts after these."""
-        self._trace, self._requests, self._random = trace, requests, Random(f"{trace.name} {seed}")
+        self._trace = trace
+        self._requests = requests
+        self._random = Random(f"{trace.name} {seed}")
         self.contexts: list[list[int]] = [] if trace.context else [[]]
         """Each number of clients begins with these."""
         growth = trace.grows * requests * (trace.question + trace.answer)
@@ -80,7 +82,9 @@ class Requests:
 
     def draw(self) -> list[tuple[int, list[int], int]]:
         """Returns the context, the question and the length of the answer of the requests for one number of clients."""
-        trace, random, contexts = self._trace, self._random, self.contexts
+        trace = self._trace
+        random = self._random
+        contexts = self.contexts
         # The turns of a chat follow each other, so one with many would leave the other clients idle.
         most = max(2, math.ceil(self._requests / len(contexts))) if trace.grows else self._requests
         numbers = random.sample(range(len(contexts)), self._requests, counts=[most] * len(contexts))
@@ -105,7 +109,10 @@ class Traffic(Requests):
         return [self._measure(clients) for clients in CLIENTS]
 
     def _measure(self, clients: int) -> Point:
-        engine, trace, contexts, waiting = self._engine, self._trace, list(self.contexts), self.draw()
+        engine = self._engine
+        trace = self._trace
+        contexts = list(self.contexts)
+        waiting = self.draw()
         running: list[tuple[int, Job]] = []
         began = engine.clock.now()
         while waiting or running:

@@ -151,9 +151,11 @@ def warn(old: str, new: str) -> None:
     """Warns once that a program has used an old name, and prepares the package for its other ones."""
     if old not in _warned:
         _install_wrappers()
-        level, frame = 1, inspect.currentframe()
+        level = 1
+        frame = inspect.currentframe()
         while frame is not None and frame.f_globals is globals():
-            level, frame = level + 1, frame.f_back
+            level = level + 1
+            frame = frame.f_back
         warnings.warn(f"{old} is deprecated: use {new}", DeprecationWarning, stacklevel=level)
         _warned.add(old)
 

@@ -10,7 +10,9 @@ import kvkeep
 import numpy as np
 from testbed import Kvkeepd, seeds, sizes
 
-BLOCKS, BLOCK_BYTES, TOKENS = 12, 75_000, 16
+BLOCKS = 12
+BLOCK_BYTES = 75_000
+TOKENS = 16
 LAYOUT = kvkeep.KvLayout(
     "model",
     [kvkeep.Group(TOKENS, BLOCK_BYTES)],
@@ -53,7 +55,9 @@ class Conversation:
 
 def move(rng: np.random.Generator, begins_on_arm: bool, is_encrypted: bool) -> None:
     with MovingServer(*sizes("64MiB", "1GiB"), "--listen", "off") as server:
-        settings, key, stored = server.folder / "settings.toml", server.folder / "key", []
+        settings = server.folder / "settings.toml"
+        key = server.folder / "key"
+        stored = []
         key.touch(0o600)
         key.write_text(rng.bytes(32).hex())
         for turn, codec in enumerate(CODECS):

@@ -39,7 +39,9 @@ def test_a_share_fits_into_the_budget(share):
 
 @pytest.mark.parametrize("seed", seeds(10, first=0))
 def test_any_cycle_of_landings_runs_every_suite(seed):
-    rng, times, runs = random.Random(seed), [0], []
+    rng = random.Random(seed)
+    times = [0]
+    runs = []
     for _ in range(4 * SHARES):
         end = times[-1] + LANDING_SECONDS + rng.choice([1, 1800, 86_400])
         times += [*sorted(end - rng.randrange(LANDING_SECONDS) for _ in range(rng.randrange(40))), end]
@@ -60,11 +62,9 @@ def test_a_landing_that_took_long_can_name_its_share():
 
 
 def test_a_change_touches_suites_through_their_paths_and_test_files():
-    long, short, edited = (
-        suite("long", 4),
-        suite("short", 2),
-        suite("edited", command="ops/dev/run tests/test_edited.py"),
-    )
+    long = suite("long", 4)
+    short = suite("short", 2)
+    edited = suite("edited", command="ops/dev/run tests/test_edited.py")
     changed = ["long/a", "short/deep/a", "tests/test_edited.py"]
     assert touched([long, short, suite("untouched"), edited], changed) == [edited, short, long]
 

@@ -42,7 +42,10 @@ class Home:
     """An empty home, with a project in it. Each client's method asks questions in one conversation, and returns what it shows."""
 
     def __init__(self, folder: Path, installed: Path) -> None:
-        self.folder, self.installed, self.project, self.has_run = folder, installed, folder / "project", False
+        self.folder = folder
+        self.installed = installed
+        self.project = folder / "project"
+        self.has_run = False
         shutil.rmtree(folder, ignore_errors=True)
         self.project.mkdir(parents=True)
         (self.project / "weather.txt").write_text("sunny")

@@ -40,7 +40,8 @@ class Recorder(ThreadingHTTPServer):
 
     def __init__(self, target: str) -> None:
         super().__init__(ADDRESS, Passing)
-        self.target, self.turns = urlsplit(target).netloc, []
+        self.target = urlsplit(target).netloc
+        self.turns = []
         threading.Thread(target=self.serve_forever, args=(0.02,), daemon=True).start()
 
     def __exit__(self, *_: object) -> None:

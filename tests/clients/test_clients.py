@@ -22,7 +22,8 @@ CALLS = {
     "use-search": ("tool_search", {"query": "get_goal"}),
     "use-found": ("call_found_tool", {"name": "goals__get_goal", "arguments": {}}),
 }
-AGENTS, AI_SDK = ("Agents SDK", "agents_app.py"), ("AI SDK", "ai_app.mjs")
+AGENTS = ("Agents SDK", "agents_app.py")
+AI_SDK = ("AI SDK", "ai_app.mjs")
 # How each client is run, and its cue. Then further arguments if it needs Chat Completions to work with the engine alone.
 CLIENTS = {
     "codex": (Home.codex, (), "use-exec", ()),
@@ -109,7 +110,9 @@ def test_codex_resumes_from_its_former_prompt_after_a_restart_of_everything(stac
     stack.server.start()
     stack.gateway.start()
     [resumed], _ = talk(stack.gateway, home, Home.codex, ["Thanks"])
-    former, loaded, computed = before[-1].tokens()[0], resumed.tokens()[1], computed_by(stack.engine)
+    former = before[-1].tokens()[0]
+    loaded = resumed.tokens()[1]
+    computed = computed_by(stack.engine)
     print(f"codex: former prompt {former}, loaded {loaded}, computed since the engine's start {computed}")
     assert loaded >= 0.95 * former
     assert computed <= 0.05 * former

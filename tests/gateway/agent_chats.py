@@ -38,9 +38,12 @@ def use(tool: dict, function: str, written: dict, kind: str, item: dict, **resul
     return Use(tool, function, written, {"type": kind} | item, result)
 
 
-OSLO, CALLED = {"city": "Oslo"}, {"name": "weather", "arguments": '{"city":"Oslo"}'}
-EDITED, CLICK = {"name": "edit", "input": TEXT}, {"type": "click", "button": "left", "x": 1, "y": 2}
-UPDATE, DELETE = {"type": "update_file", "path": "a", "diff": "@@\n-a\n+b\n"}, {"type": "delete_file", "path": "a"}
+OSLO = {"city": "Oslo"}
+CALLED = {"name": "weather", "arguments": '{"city":"Oslo"}'}
+EDITED = {"name": "edit", "input": TEXT}
+CLICK = {"type": "click", "button": "left", "x": 1, "y": 2}
+UPDATE = {"type": "update_file", "path": "a", "diff": "@@\n-a\n+b\n"}
+DELETE = {"type": "delete_file", "path": "a"}
 PREVIEW = {"type": "computer_use_preview", "environment": "linux", "display_width": 8, "display_height": 6}
 LATE = namespace("late", WEATHER | {"defer_loading": True}, EDIT | {"defer_loading": True})
 USES = {
@@ -76,7 +79,8 @@ FOUND = [
 
 def respond(gateway: Gateway, headers: dict | None = None, **body: object) -> tuple[dict, list[dict]]:
     """Returns a response and its events as they were sent."""
-    url, body = f"{gateway.url}/responses", {"model": MODEL} | body
+    url = f"{gateway.url}/responses"
+    body = {"model": MODEL} | body
     if not body.get("stream"):
         status, response = http(url, body)
         assert status == 200, response
@@ -104,9 +108,15 @@ class AgentChat:
     def __init__(
         self, gateway: Gateway, engine: ScriptedEngine, seed: int, uses: list[Use], max_calls: int = 3
     ) -> None:
-        self.gateway, self.engine, self.random, self.max_calls = gateway, engine, random.Random(seed), max_calls
-        self.style, self.uses = STYLES[seed % len(STYLES)], list(uses)
-        self.history, self.results, self.previous = [], [], None
+        self.gateway = gateway
+        self.engine = engine
+        self.random = random.Random(seed)
+        self.max_calls = max_calls
+        self.style = STYLES[seed % len(STYLES)]
+        self.uses = list(uses)
+        self.history = []
+        self.results = []
+        self.previous = None
         self.options = {"store": self.style != "unstored", "instructions": self.random.choice([None, "Be brief."])}
         tools = [*(each.tool for each in uses), {"type": "web_search"}]
         if self.chance(0.3):
@@ -123,7 +133,8 @@ class AgentChat:
         return f"w{self.random.getrandbits(32):08x}"
 
     def next_input(self) -> list[dict]:
-        given, self.results = self.results, []
+        given = self.results
+        self.results = []
         if not self.history or (not given and self.chance(0.8)):
             given.append({"role": "user", "content": self.word()})
         if self.history and USES["search"] in self.uses and self.chance(0.2):
@@ -139,7 +150,8 @@ class AgentChat:
             written["reasoning_content"] = self.word()
         steps = [dict(written)]
         for index, each in enumerate(used):
-            text, name = json.dumps(each.arguments, separators=(",", ":")), self.word()
+            text = json.dumps(each.arguments, separators=(",", ":"))
+            name = self.word()
             size = self.random.randint(1, 20)
             steps += [call(index, name, each.function)]
             steps += [arguments(index, text[start : start + size]) for start in range(0, len(text), size)]
@@ -164,7 +176,8 @@ class AgentChat:
         if used is None:
             count = self.random.randint(1, self.max_calls) if self.uses and self.chance(0.6) else 0
             used = self.random.choices(self.uses, k=count)
-        given, first = self.next_input(), len(self.engine.requests)
+        given = self.next_input()
+        first = len(self.engine.requests)
         self.history += given
         body = {"input": given, "stream": self.chance(0.5), "tool_choice": self.choice(used)}
         body["reasoning"] = self.random.choice([None, {"summary": "auto"}])

@@ -13,7 +13,8 @@ import numpy as np
 from references import template
 from tiny_models import HEAD, Size, finish, shapes_of_layer, vocabulary
 
-ANSWER, THOUGHT = "It is done!", "This needs no tool."
+ANSWER = "It is done!"
+THOUGHT = "This needs no tool."
 CONTEXT = 65536
 
 
@@ -30,14 +31,16 @@ def write_cued_model(path: Path, calls: dict[str, tuple[str, dict]]) -> Path:
         chains.append([f"{cue}<|im_end|>\n<|im_start|>assistant\n", f"<think>\nI will {cue}.\n</think>\n\n", call])
     states = list(itertools.chain(*chains))
     # Tokens of up to three letters shorten the prompts of coding agents.
-    characters, letters = vocabulary()[:256], string.ascii_lowercase
+    characters = vocabulary()[:256]
+    letters = string.ascii_lowercase
     pairs = list(itertools.product(characters[ord(" ")] + letters, letters))
     merges = [(first + second, third) for first, second in pairs for third in letters] + pairs
     kinds = dict.fromkeys([*characters, *map("".join, merges)], gguf.TokenType.NORMAL)
     # An empty thought is one token too, so that a client which drops reasoning gets no longer prompts and hits.
     kinds |= dict.fromkeys([*states[1:], "<think>\n\n</think>\n\n"], gguf.TokenType.USER_DEFINED)
     kinds |= dict.fromkeys(["<|im_start|>", "<|im_end|>"], gguf.TokenType.CONTROL)
-    tokens, random = list(kinds), np.random.default_rng(0)
+    tokens = list(kinds)
+    random = np.random.default_rng(0)
 
     # Each state has a channel, and all ordinary tokens share the first.
     channels = [states.index(token) if token in states else 0 for token in tokens]

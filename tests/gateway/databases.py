@@ -35,7 +35,9 @@ class Postgres(Process):
         if not found:
             pytest.skip("needs PostgreSQL's initdb")
         super().__init__(*flags, cwd=Path("/"))
-        self.programs, self.host, self.folder = Path(found).resolve().parent, own_host(), self.temporary_folder()
+        self.programs = Path(found).resolve().parent
+        self.host = own_host()
+        self.folder = self.temporary_folder()
         self.port = port
         self._numbers = itertools.count()
         (self.folder / "password").write_text(PASSWORD)

@@ -22,7 +22,8 @@ def pdf(*pages: list[str]) -> bytes:
 
 def assemble(objects: list[str]) -> str:
     """The objects are numbered from 1, and the first is the catalog."""
-    body, table = "%PDF-1.4\n", f"xref\n0 {len(objects) + 1}\n0000000000 65535 f \n"
+    body = "%PDF-1.4\n"
+    table = f"xref\n0 {len(objects) + 1}\n0000000000 65535 f \n"
     for number, content in enumerate(objects, 1):
         table += f"{len(body):010} 00000 n \n"
         body += f"{number} 0 obj\n{content}\nendobj\n"

@@ -95,7 +95,8 @@ class Stack(contextlib.ExitStack):
     def restart_engine(self, *flags, model=None):
         """Leaves nothing but what KVKeep has."""
         self.stop_gateway()
-        self.engine.flags, self.engine.model = list(flags or self.engine.flags), model or self.engine.model
+        self.engine.flags = list(flags or self.engine.flags)
+        self.engine.model = model or self.engine.model
         self.engine.restart()
         self.gateway.start()
 

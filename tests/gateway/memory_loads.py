@@ -87,8 +87,12 @@ class HoldingEngine(ThreadingHTTPServer):
 
     def __init__(self) -> None:
         super().__init__((own_host(), 8000), Holder)
-        self.url, self.arrived, self.answered, self.answer = f"http://{self.server_address[0]}:8000", [], [], b""
-        self.begin, self.finish = threading.Event(), threading.Event()
+        self.url = f"http://{self.server_address[0]}:8000"
+        self.arrived = []
+        self.answered = []
+        self.answer = b""
+        self.begin = threading.Event()
+        self.finish = threading.Event()
         threading.Thread(target=self.serve_forever, args=(0.02,), daemon=True).start()
 
     def __exit__(self, *_: object) -> None:
@@ -131,7 +135,8 @@ def peak_ratio(name: str, limit: int, endpoint: str, *flags: object, crowd: int 
         engine.begin.set()
         engine.finish.set()
         history(gateway, "hi")
-        idle, load = mebibytes(gateway, "VmRSS"), LOADS[name](gateway, limit)
+        idle = mebibytes(gateway, "VmRSS")
+        load = LOADS[name](gateway, limit)
         for state in (engine.begin, engine.finish, engine.arrived, engine.answered):
             state.clear()
         engine.answer = stream_of(*({"choices": [choice]} for choice in load.answer))

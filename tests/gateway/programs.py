@@ -53,7 +53,9 @@ class Program(Process):
 
     def __init__(self, flags=(), environment=()):
         super().__init__(*flags, environment=environment)
-        self.host, self.folder, self.memory = own_host(), self.log_file.parent, self.temporary_folder(in_memory=True)
+        self.host = own_host()
+        self.folder = self.log_file.parent
+        self.memory = self.temporary_folder(in_memory=True)
         self.start_or_close()
 
 
@@ -100,7 +102,9 @@ class LlamaServer(Program):
     economy = ()
 
     def __init__(self, *flags, model=None, threads=1, build=LLAMA_BUILD):
-        self.model, self.threads, self.build = model or llama("model"), threads, build
+        self.model = model or llama("model")
+        self.threads = threads
+        self.build = build
         super().__init__(flags, self.economy)
 
     @property

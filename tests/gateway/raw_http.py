@@ -30,7 +30,8 @@ def send(program: Any, target: str, body: object = None, headers: Any = (), meth
     """`program` is an address, or has one as its `url`."""
     headers = dict(headers)
     if isinstance(body, dict | list):
-        body, headers = json.dumps(body), {"Content-Type": "application/json"} | headers
+        body = json.dumps(body)
+        headers = {"Content-Type": "application/json"} | headers
     address = urlsplit(getattr(program, "url", program)).netloc
     with contextlib.closing(HTTPConnection(address, timeout=120)) as connection:
         connection.request(method or ("GET" if body is None else "POST"), target, body, headers)
@@ -59,7 +60,8 @@ class RecordingEngine(ThreadingHTTPServer):
 
 
 class Recorder(BaseHTTPRequestHandler):
-    protocol_version, disable_nagle_algorithm = "HTTP/1.1", True
+    protocol_version = "HTTP/1.1"
+    disable_nagle_algorithm = True
 
     def log_message(self, *_: object) -> None:
         pass

@@ -33,7 +33,8 @@ def template(name: str) -> Path:
 class OpenApi:
     def __init__(self, file: Path) -> None:
         document = json.loads(file.read_text())
-        self.validator, self.schemas = Draft202012Validator(document), document["components"]["schemas"]
+        self.validator = Draft202012Validator(document)
+        self.schemas = document["components"]["schemas"]
         stream = document["paths"]["/responses"]["post"]["responses"]["200"]["content"]["text/event-stream"]
         events = self.resolved(stream["schema"])
         for event in map(self.resolved, events.get("oneOf") or events["anyOf"]):
@@ -47,7 +48,8 @@ class OpenApi:
         self.validator.evolve(schema=self.schemas[name]).validate(value)
 
 
-open_api, sdk_type = functools.cache(OpenApi), functools.cache(pydantic.TypeAdapter)
+open_api = functools.cache(OpenApi)
+sdk_type = functools.cache(pydantic.TypeAdapter)
 
 
 def open_responses() -> OpenApi:

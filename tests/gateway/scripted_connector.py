@@ -7,7 +7,9 @@ import kvkeep
 from kvkeep.connectors.conversations import Conversations
 from scripted_engine import MODEL
 
-BLOCKS, BLOCK_BYTES, TOKENS = 4, 16 << 10, 16
+BLOCKS = 4
+BLOCK_BYTES = 16 << 10
+TOKENS = 16
 LAYOUT = kvkeep.KvLayout(
     MODEL,
     [kvkeep.Group(TOKENS, BLOCK_BYTES)],

@@ -35,8 +35,12 @@ class ScriptedEngine(ThreadingHTTPServer):
         threading.Thread(target=self.serve_forever, args=(0.02,), daemon=True).start()
 
     def reset(self):
-        self.requests, self.headers, self.scripts = [], [], deque()
-        self.waiting, self.proceed, self.cancelled = threading.Event(), threading.Event(), threading.Event()
+        self.requests = []
+        self.headers = []
+        self.scripts = deque()
+        self.waiting = threading.Event()
+        self.proceed = threading.Event()
+        self.cancelled = threading.Event()
         self.context = None
         """Longest prompt, in characters."""
 
@@ -70,7 +74,8 @@ class Handler(BaseHTTPRequestHandler):
         self.reply(*((200, {"object": "list", "data": [model]}) if self.path == "/v1/models" else (404, {})))
 
     def do_POST(self):
-        engine, request = self.server, json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+        engine = self.server
+        request = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
         engine.requests.append(request)
         engine.headers.append(self.headers)
         size = sum(len(message["content"]) for message in request["messages"])

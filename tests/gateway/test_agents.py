@@ -76,12 +76,14 @@ def test_each_kind_of_tool_is_a_function_for_the_engine_and_itself_for_the_clien
 @pytest.mark.parametrize("seed", seeds(len(STYLES)))
 def test_a_random_conversation_is_valid_only_grows_and_is_stored_once(database_gateway, database, engine, seed):
     uses = [use for name, use in USES.items() if name != ("computer", "preview")[seed % 2]]
-    chat, before = AgentChat(database_gateway, engine, seed, uses), database.count("items")
+    chat = AgentChat(database_gateway, engine, seed, uses)
+    before = database.count("items")
     last = chat.turn(uses)
     for used in (FOUND, None, None, None):
         turn = chat.turn(used)
         check(turn.response, turn.events)
-        former, request = last.requests[0], turn.requests[0]
+        former = last.requests[0]
+        request = turn.requests[0]
         *beginning, answer = request["messages"][: len(former["messages"]) + 1]
         assert (request["tools"], beginning) == (former["tools"], former["messages"])
         assert meaning(answer) == meaning(last.written)
@@ -175,7 +177,8 @@ def test_tools_of_the_input_outlast_a_cut_and_a_compaction(database_gateway, eng
     first, _ = respond(database_gateway, input=history, truncation="auto")
     roles = [role for role, _ in engine.prompt()]
     assert roles == ["user"] + ["assistant", "tool"] * (len(roles) // 2)
-    engine.context, trigger = None, [{"type": "compaction_trigger"}]
+    engine.context = None
+    trigger = [{"type": "compaction_trigger"}]
     second, events = respond(
         database_gateway, input=trigger, previous_response_id=first["id"], truncation="auto", stream=True
     )
@@ -188,14 +191,16 @@ def test_tools_of_the_input_outlast_a_cut_and_a_compaction(database_gateway, eng
 @pytest.mark.parametrize("seed", seeds(4))
 @pytest.mark.parametrize("options", [{"truncation": "auto"}, {"context_management": [{"type": "compaction"}]}])
 def test_a_shortened_prompt_only_grows_again(database_gateway, engine, seed, options):
-    draw, history = random.Random(seed), []
+    draw = random.Random(seed)
+    history = []
     for n in range(8):
         added = {"type": "additional_tools", "role": "developer", "tools": [WEATHER | {"name": f"rule{n}"}]}
         history += draw.sample([draw.choice([added, {"role": "system", "content": f"rule{n}"}]), *user(f"{n:<900}")], 2)
         history += [{"role": "assistant", "content": "yes"}] * (n < 7)
     engine.context = 6000
     first, _ = respond(database_gateway, input=history, tools=[SEARCH], **options)
-    former, engine.context = engine.requests[-1], None
+    former = engine.requests[-1]
+    engine.context = None
     by_id = {"input": "more", "previous_response_id": first["id"]}
     resent = {"input": [*history, *first["output"], *user("more")]}
     respond(database_gateway, tools=[SEARCH], **options, **(by_id, resent)[seed % 2])

@@ -20,7 +20,8 @@ class Site:
     """A server whose archive is a folder, and its gateway."""
 
     def __init__(self, folder, engine, running):
-        self.bucket, self.config = folder / "secret-bucket", folder / "kvkeep.toml"
+        self.bucket = folder / "secret-bucket"
+        self.config = folder / "kvkeep.toml"
         self.configure()
         self.server = running.enter_context(Server("--config", self.config, dram="64MiB", nvme="64MiB"))
         self.gateway = running.enter_context(Gateway(engine.url, self.server.endpoint))
@@ -79,7 +80,8 @@ def secret(request, site):
 
 
 def test_a_lost_turn_is_an_error_and_an_alarm_until_an_operator_accepts_it(site, engine):
-    client, conversation = site.client, site.client.conversations.create().id
+    client = site.client
+    conversation = site.client.conversations.create().id
     say(client, conversation, "archived")
     site.await_copies("current")
     site.restart(delay_ms=3_600_000)

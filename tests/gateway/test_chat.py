@@ -76,7 +76,8 @@ def test_an_error_names_its_cause(gateway, engine, words, code, message):
 
 
 def test_the_token_comes_from_the_environment(engine, tmp_path):
-    key, flags = token(tmp_path / "tokens", "ada"), ["--tokens-file", tmp_path / "tokens"]
+    key = token(tmp_path / "tokens", "ada")
+    flags = ["--tokens-file", tmp_path / "tokens"]
     with Server(*flags) as server, Gateway(engine.url, server.endpoint, *flags) as gateway:
         assert "Set KVKEEP_TOKEN" in chat("--url", gateway.url)[2]
         assert chat("--url", gateway.url, text=b"hi", KVKEEP_TOKEN=key)[:2] == (0, "re: hi\n")

@@ -55,7 +55,8 @@ def test_the_route_returns_the_messages_of_the_user_and_one_item(api, database_g
     message, item = compacted.output
     assert (compacted.object, message.content[0].text, item.type) == ("response.compaction", "one", "compaction")
     assert compacted.usage.output_tokens == 1
-    computed, sent = prefill(engine), compacted.to_dict(warnings=False)["output"]
+    computed = prefill(engine)
+    sent = compacted.to_dict(warnings=False)["output"]
     ask(api, [*sent, *user("next")], instructions="rule", tools=TOOLS)
     assert engine.prompt() == AFTER
     assert (computed["tools"], computed["messages"]) == (
@@ -77,7 +78,8 @@ def test_calls_that_wait_for_their_results_outlast_a_compaction(api, engine):
 
 def test_a_history_beyond_the_context_is_summarized_in_pieces_before_the_answer(api, engine):
     turns = [{"role": role, "content": f"<{n}>".ljust(100)} for n in range(20) for role in ("user", "assistant")]
-    conversation, engine.context = api.conversations.create(items=[RULE, *turns]).id, 1500
+    conversation = api.conversations.create(items=[RULE, *turns]).id
+    engine.context = 1500
     for _ in range(20):
         engine.say("short")
     response = say(api, conversation, "next", **threshold(1000))

@@ -108,7 +108,8 @@ def test_a_conversation_is_encrypted_and_returns_from_the_archive_to_an_empty_se
 
 def test_a_conversation_is_not_reported_as_missing_while_the_archive_is_unreachable(engine, tmp_path):
     (tmp_path / "kvkeep.toml").write_text("[archive]\ndelay_ms = 100\nlist_interval_ms = 200\n")
-    flags, archive = ["--config", tmp_path / "kvkeep.toml", "--archive", tmp_path / "archive"], tmp_path / "archive"
+    flags = ["--config", tmp_path / "kvkeep.toml", "--archive", tmp_path / "archive"]
+    archive = tmp_path / "archive"
     with Server(*flags) as server, Gateway(engine.url, server.endpoint) as gateway:
         conversation = gateway.client().conversations.create(items=user("one")).id
         eventually(lambda: [s["state"] for s in server.ctl("archive", "list")["archived_sessions"]] == ["current"])

@@ -48,7 +48,9 @@ def test_a_database_keeps_the_promises_of_sessions(api, engine, promise):
 
 @pytest.mark.parametrize("style", ["items", "references", "text", "mixed"])
 def test_a_resent_history_has_one_copy_and_one_session(api, engine, database, style):
-    history, previous, before = [], None, database.count("items")
+    history = []
+    previous = None
+    before = database.count("items")
     for turn in range(6):
         history += user(f"{style} {turn}'; -- \0 é")
         engine.say({"reasoning": "hm"}, f"answer {turn}")
@@ -84,7 +86,9 @@ def test_equal_histories_can_be_continued_and_deleted_at_the_same_time(api, data
 
 @pytest.mark.parametrize("style", ["conversation", "previous", "resent"])
 def test_a_turn_sends_only_what_fits_and_each_cut_begins_a_session(api, engine, style):
-    engine.context, history, sessions = 1500, [{"role": "system", "content": "rule"}], {}
+    engine.context = 1500
+    history = [{"role": "system", "content": "rule"}]
+    sessions = {}
     options = {"conversation": api.conversations.create().id} if style == "conversation" else {}
     for turn in range(30):
         history += user(f"{turn:<100}")
@@ -101,10 +105,8 @@ def test_a_turn_sends_only_what_fits_and_each_cut_begins_a_session(api, engine, 
 
 def test_a_conversation_grows_beyond_what_a_turn_may_read(engine, server, database):
     with Gateway(engine.url, server.endpoint, *database.flags, "--max-history-bytes", "4KiB") as gateway:
-        client, items = (
-            gateway.client(),
-            [{"role": "system", "content": "rule"}, *user(*(f"{n:<500}" for n in range(40)))],
-        )
+        client = gateway.client()
+        items = [{"role": "system", "content": "rule"}, *user(*(f"{n:<500}" for n in range(40)))]
         conversation = client.conversations.create(items=items).id
         with pytest.raises(openai.BadRequestError, match="truncation"):
             say(client, conversation, "all")
@@ -147,7 +149,8 @@ def test_retention_pins_the_prefix_until_its_time_is_over(api, engine, server, d
 
 def test_turns_continue_without_kvkeep_and_deletions_wait_for_it(engine, new_database):
     with Server() as server, Gateway(engine.url, server.endpoint, *(database := new_database()).flags) as gateway:
-        client, namespace = gateway.client(), connect(server, "model")
+        client = gateway.client()
+        namespace = connect(server, "model")
         deleted, kept = (client.conversations.create().id for _ in range(2))
         for conversation, instructions in [(kept, "a"), (deleted, "a"), (deleted, "b")]:
             say(client, conversation, "one", instructions=instructions)
@@ -190,14 +193,16 @@ def test_a_deletion_reaches_every_cluster(engine, server, new_database):
 def test_responses_expire_and_conversations_do_not(engine, server, database):
     with Gateway(engine.url, server.endpoint, *database.flags, "--response-ttl", "1s", "--cache-ttl", "1h") as gateway:
         client = gateway.client()
-        kept, _ = say(client, client.conversations.create().id, "lasting"), ask(client, "fleeting")
+        kept = say(client, client.conversations.create().id, "lasting")
+        _ = ask(client, "fleeting")
         assert [hints_of(request).ttl for request in engine.requests] == [3600, 1]
         eventually(lambda: b"fleeting" not in b"".join(database.texts()), every=0.3)
         assert client.responses.retrieve(kept.id) == kept
 
 
 def test_tenants_share_nothing(engine, new_database, tmp_path):
-    flags, database = ("--tokens-file", tmp_path / "tokens"), new_database()
+    flags = ("--tokens-file", tmp_path / "tokens")
+    database = new_database()
     own, *keys = (token(flags[1], name) for name in ("engine", "ada", "bob"))
     reader = {"Authorization": f"Bearer {token(flags[1], 'ada', 'read')}"}
     with (
@@ -205,8 +210,10 @@ def test_tenants_share_nothing(engine, new_database, tmp_path):
         Gateway(engine.url, server.endpoint, *flags, *database.flags, environment={"KVKEEP_TOKEN": own}) as gateway,
     ):
         ada, bob = map(gateway.client, keys)
-        conversation, file = ada.conversations.create().id, ada.files.create(file=b"text", purpose="user_data").id
-        response, compacted = ask(ada, "hi", user="u"), ask(ada, [*user("hi"), {"type": "compaction_trigger"}])
+        conversation = ada.conversations.create().id
+        file = ada.files.create(file=b"text", purpose="user_data").id
+        response = ask(ada, "hi", user="u")
+        compacted = ask(ada, [*user("hi"), {"type": "compaction_trigger"}])
         holders = [connect(server, "model", key) for key in (own, keys[0])]
         for namespace in holders:
             save(namespace, hints_of(engine.requests[0]))
@@ -229,11 +236,14 @@ def test_tenants_share_nothing(engine, new_database, tmp_path):
 
 
 def test_a_master_key_hides_all_text_and_can_be_rotated(engine, server, new_database, tmp_path):
-    database, file, (old, new) = new_database(), tmp_path / "key", (os.urandom(32).hex() for _ in range(2))
+    database = new_database()
+    file = tmp_path / "key"
+    (old, new) = (os.urandom(32).hex() for _ in range(2))
     file.touch(0o600)
     file.write_text(old)
     with Gateway(engine.url, server.endpoint, *database.flags, "--key-file", file) as gateway:
-        client, metadata = gateway.client(), {"hidden": "hidden"}
+        client = gateway.client()
+        metadata = {"hidden": "hidden"}
         client.files.create(file=("hidden", b"hidden"), purpose="user_data")
         conversation = client.conversations.create(metadata=metadata).id
         response = say(client, conversation, "hidden", instructions="hidden", user="hidden", metadata=metadata)
@@ -275,7 +285,8 @@ def test_no_message_shows_the_password(engine, postgres):
 
 def test_postgres_is_verified_and_may_restart(engine, server):
     with Postgres() as postgres:
-        data, address = postgres.folder / "data", postgres.new_database().address.replace(f":{PASSWORD}", "")
+        data = postgres.folder / "data"
+        address = postgres.new_database().address.replace(f":{PASSWORD}", "")
         for name in ("server", "other"):
             files = f"-keyout {name}.key -out {name}.crt -subj /CN={name} -addext subjectAltName=IP:{postgres.host}"
             kind = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -addext basicConstraints=CA:FALSE"

@@ -43,7 +43,8 @@ class SmallDisk(Process):
 
 
 def write_until_refused(api, size):
-    rng, stored = random.Random(size), []
+    rng = random.Random(size)
+    stored = []
     while True:
         status, reply = http(f"{api.gateway.url}/conversations", {"items": user(rng.randbytes(size // 2).hex())})
         if status != 200:

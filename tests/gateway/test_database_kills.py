@@ -22,7 +22,8 @@ pytestmark = pytest.mark.llama
 
 def talk(client, conversation, name, acknowledged, stop):
     for number in itertools.takewhile(lambda _: not stop.is_set(), itertools.count()):
-        question, began = f"{name} {number}", time.monotonic()
+        question = f"{name} {number}"
+        began = time.monotonic()
         options = {"conversation": conversation, "input": question, "truncation": "auto", "max_output_tokens": 3}
         try:
             reply = client.responses.create(**options, temperature=0, stream=number % 2 == 1)
@@ -39,7 +40,9 @@ def talk(client, conversation, name, acknowledged, stop):
 def test_every_acknowledged_turn_is_stored_once_and_in_order(database, tmp_path):
     rng = random.Random(str(seed_or(1)))
     rounds = len(seeds(5))
-    acknowledged, stop, slots = [], threading.Event(), ("--parallel", "2", "--ctx-size", "1024")
+    acknowledged = []
+    stop = threading.Event()
+    slots = ("--parallel", "2", "--ctx-size", "1024")
     with Stack(write_model(tmp_path / "m.gguf", "plain"), slots, database.flags) as stack, ThreadPoolExecutor() as pool:
         gateways = [stack.gateway, stack.add_gateway(*database.flags)]
         victims = [*gateways, stack.engine, stack.server]
@@ -64,7 +67,8 @@ def test_every_acknowledged_turn_is_stored_once_and_in_order(database, tmp_path)
     assert 2 * len(places) == len(items)
     latest_start = 0
     for question, response, began, ended in sorted(acknowledged, key=lambda turn: places[turn[0]]):
-        answer, latest_start = items[places[question] + 1], max(latest_start, began)
+        answer = items[places[question] + 1]
+        latest_start = max(latest_start, began)
         assert (answer.id, answer.content[0].text) == (response.output[0].id, response.output_text)
         assert latest_start < ended, "a turn that began after this one had ended is stored before it"
     print(f"\n{rounds} kills, {len(acknowledged)} acknowledged turns, {len(places)} stored")

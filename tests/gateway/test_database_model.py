@@ -13,7 +13,8 @@ from programs import Gateway, Server, http
 from scripted_engine import MODEL
 from testbed import seeds
 
-STEPS_IN_SESSIONS, STEPS = 30, 170
+STEPS_IN_SESSIONS = 30
+STEPS = 170
 USERS = [None, "ada", "bob"]
 
 
@@ -37,10 +38,14 @@ class History:
 
 class Model:
     def __init__(self, rng, engine):
-        self.rng, self.engine, self.live, self.gone = rng, engine, {}, set()
+        self.rng = rng
+        self.engine = engine
+        self.live = {}
+        self.gone = set()
 
     def run(self, gateways, steps, has_database):
-        self.has_database, clients = has_database, [gateway.client() for gateway in gateways]
+        self.has_database = has_database
+        clients = [gateway.client() for gateway in gateways]
         actions = {self.create: 2, self.turn: 10, self.resend: 6, self.delete: 3, self.delete_item: 1, self.check: 2}
         actions |= {self.erase: 0.4, self.kill: 0.4} if has_database else {}
         for action in self.rng.choices(list(actions), list(actions.values()), k=steps):
@@ -74,7 +79,8 @@ class Model:
 
     def ask(self, history, sent, **source):
         text = f"<{self.rng.randrange(self.rng.choice([2, 10**9]))}>"
-        question, is_stored = Message("user", text), self.rng.random() < 0.9
+        question = Message("user", text)
+        is_stored = self.rng.random() < 0.9
         # A turn by id belongs to its user even without the name.
         user = self.rng.choice([history.user, None]) if any(source.values()) else history.user
         options = {self.rng.choice(["user", "safety_identifier"]): user, "store": is_stored, "model": MODEL, **source}

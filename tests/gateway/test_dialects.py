@@ -27,7 +27,9 @@ class Events(Handler):
 @pytest.fixture(scope="module")
 def shared_engine():
     with ScriptedEngine() as engine:
-        engine.RequestHandlerClass, engine.streams, engine.pages = Events, [], {}
+        engine.RequestHandlerClass = Events
+        engine.streams = []
+        engine.pages = {}
         yield engine
 
 

@@ -73,7 +73,8 @@ def test_a_file_has_a_session_until_it_is_deleted_and_its_conversations_continue
 @pytest.mark.llama
 def test_a_second_conversation_loads_the_document_after_a_restart_of_everything(tmp_path):
     with Stack(llama("model"), gateway_flags=(*Sqlite(tmp_path).flags, "--persistent")) as stack:
-        client, options = stack.gateway.client(), {"temperature": 0, "max_output_tokens": 16}
+        client = stack.gateway.client()
+        options = {"temperature": 0, "max_output_tokens": 16}
         file = client.files.create(file=("handbook.pdf", handbook(70)), purpose="assistants").id
         stack.wait_for_log("the KV cache is in namespace")
         client.responses.create(input=about("Which floor has room 7?", file_id=file), user="ada", **options)
@@ -92,6 +93,7 @@ def test_a_second_conversation_loads_the_document_after_a_restart_of_everything(
         stack.restart_engine()
         stack.wait_for_log("the KV cache is in namespace")
         second = client.responses.create(input=about("What color is the box?", file_id=file), user="bob", **options)
-        loaded, tokens = second.usage.input_tokens_details.cached_tokens, second.usage.input_tokens
+        loaded = second.usage.input_tokens_details.cached_tokens
+        tokens = second.usage.input_tokens
         print(f"\n{loaded} of {tokens} tokens were loaded: {second.output_text}")
         assert loaded >= 0.95 * tokens

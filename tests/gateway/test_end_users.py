@@ -26,7 +26,8 @@ ADA = "private/ada é@example.org"
 
 
 def test_all_that_a_user_has_is_exported_and_erased(api, database_gateway, engine, server, database):
-    url, metadata = f"{database_gateway.url}/users/{quote(ADA, safe='')}", {"topic": "private"}
+    url = f"{database_gateway.url}/users/{quote(ADA, safe='')}"
+    metadata = {"topic": "private"}
     api.files.create(file=("private", b"private upload"), purpose="assistants", extra_body={"user": ADA})
     own, common = (api.files.create(file=data, purpose="user_data").id for data in (b"private file", b"common"))
     conversation = api.conversations.create(items=user(*(f"private {n}" for n in range(20))), metadata=metadata).id
@@ -109,7 +110,9 @@ def test_erasures_are_applied_again_to_a_backup_and_spare_what_came_later(api, d
 
 def test_no_page_of_sqlite_keeps_a_copy_of_an_erased_text(engine, tmp_path):
     """Older versions of SQLite leave about one of 3,000 rows in the unused part of a page."""
-    database, rng, users = Sqlite(tmp_path), random.Random(seed_or(1)), range(6)
+    database = Sqlite(tmp_path)
+    rng = random.Random(seed_or(1))
+    users = range(6)
     with Gateway(engine.url, f"unix:{tmp_path}/nothing", *database.flags) as gateway:
         for number in range(100):
             name = rng.choice(users)
@@ -126,16 +129,19 @@ def test_no_page_of_sqlite_keeps_a_copy_of_an_erased_text(engine, tmp_path):
 def test_after_an_erasure_no_prompt_of_the_user_gives_a_hit(tmp_path):
     (tmp_path / "kvkeep.toml").write_text("[archive]\ndelay_ms = 0\n")
     archive = ("--config", tmp_path / "kvkeep.toml", "--archive", tmp_path / "archive")
-    model, flags = write_model(tmp_path / "m.gguf", "plain"), (*Sqlite(tmp_path).flags, "--persistent")
+    model = write_model(tmp_path / "m.gguf", "plain")
+    flags = (*Sqlite(tmp_path).flags, "--persistent")
     with Stack(model, gateway_flags=flags, server_flags=archive) as stack:
-        client, options = stack.gateway.client(), {"max_output_tokens": 4, "temperature": 0, "truncation": "auto"}
+        client = stack.gateway.client()
+        options = {"max_output_tokens": 4, "temperature": 0, "truncation": "auto"}
 
         def await_sessions(count):
             for command, field in (("session", "sessions"), ("archive", "archived_sessions")):
                 eventually(lambda c=command, f=field: len(stack.server.ctl(c, "list")[f]) == count, 120, every=0.3)
 
         stack.wait_for_log("the KV cache is in namespace")
-        history, questions = [], [text(seed, 800) for seed in range(4)]
+        history = []
+        questions = [text(seed, 800) for seed in range(4)]
         # The third turn cuts off the first.
         for question in questions[:3]:
             history += user(question)

@@ -8,7 +8,11 @@ import pytest
 from programs import Gateway, Server
 from scripted_engine import MODEL
 
-TIER_BYTES, BLOCK_BYTES, TOKENS, TURNS, TURN_BLOCKS = 64 << 20, 1 << 20, 16, 2, 4
+TIER_BYTES = 64 << 20
+BLOCK_BYTES = 1 << 20
+TOKENS = 16
+TURNS = 2
+TURN_BLOCKS = 4
 FITTING = TIER_BYTES // (BLOCK_BYTES * TURNS * TURN_BLOCKS)
 NOISE = random.Random(1).randbytes(BLOCK_BYTES - 32)
 LAYOUT = kvkeep.KvLayout(
@@ -46,10 +50,12 @@ def keys_of(session, turns=TURNS):
 
 def chat(client, engine, namespace, durability, number):
     """Returns the id of a new conversation, and the kinds of the errors with which its KV cache was refused."""
-    conversation, refusals = client.conversations.create().id, set()
+    conversation = client.conversations.create().id
+    refusals = set()
     for turn in range(1, TURNS + 1):
         client.responses.create(model=MODEL, conversation=conversation, input="word " * 200)
-        keys, session = keys_of(conversation, turn), engine.requests[-1]["kv_transfer_params"]["kvkeep"]["session"]
+        keys = keys_of(conversation, turn)
+        session = engine.requests[-1]["kv_transfer_params"]["kvkeep"]["session"]
         namespace.lookup(keys, call=kvkeep.Call(policy_clock=number * TURNS + turn))
         namespace.put_from(keys, [key + NOISE for key in keys], keep=True)
         try:

@@ -13,7 +13,8 @@ from scripted_engine import MODEL, WAIT, call
 from test_safety import CHAT, token
 
 TOOL = {"type": "function", "name": "ls", "parameters": {"type": "object"}}
-IN_DRAM, ON_NVME = {"dram"}, {"nvme"}
+IN_DRAM = {"dram"}
+ON_NVME = {"nvme"}
 
 
 def hints_of(request):
@@ -108,7 +109,9 @@ def test_the_server_expects_an_agent_back_and_not_a_chat(engine, cold):
             return hints_of(engine.requests[-1]).session
 
         # A hint shows in a stored session, which the server loads when it is due. A key causes no preload.
-        namespace, chat, agent = connect(cold, "model"), ask("chat"), ask("agent")
+        namespace = connect(cold, "model")
+        chat = ask("chat")
+        agent = ask("agent")
         for session in (chat, agent):
             save(namespace, SessionHints(session))
         cold.lose_memory()
@@ -120,7 +123,9 @@ def test_the_server_expects_an_agent_back_and_not_a_chat(engine, cold):
 
 def test_a_deletion_reaches_every_namespace_of_the_engine_and_the_user(engine, tmp_path):
     tokens = tmp_path / "tokens"
-    own, ada, bob = token(tokens, "engine", "admin"), token(tokens, "ada"), token(tokens, "bob")
+    own = token(tokens, "engine", "admin")
+    ada = token(tokens, "ada")
+    bob = token(tokens, "bob")
     with (
         Server("--tokens-file", tokens) as server,
         Gateway(engine.url, server.endpoint, "--tokens-file", tokens, environment={"KVKEEP_TOKEN": own}) as gateway,

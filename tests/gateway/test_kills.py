@@ -35,7 +35,10 @@ class Chatter:
     """Talks until something fails. It keeps nothing but the id of its conversation."""
 
     def __init__(self, client, rng):
-        self.client, self.rng, self.acknowledged, self.conversation = client, rng, [], None
+        self.client = client
+        self.rng = rng
+        self.acknowledged = []
+        self.conversation = None
 
     def turn(self):
         if (
@@ -84,7 +87,9 @@ def answer_at(engine, messages, cached):
 def test_every_acknowledged_turn_survives_and_equals_that_of_an_engine_that_was_never_killed():
     seed = seed_or(1)
     rounds = len(seeds(4))
-    rng, kills, restored = random.Random(seed), Counter(), 0
+    rng = random.Random(seed)
+    kills = Counter()
+    restored = 0
     with (
         Server() as server,
         LlamaServer(*ENGINE_FLAGS) as engine,
@@ -96,10 +101,12 @@ def test_every_acknowledged_turn_survives_and_equals_that_of_an_engine_that_was_
         chatter.turn()
         started = time.monotonic()
         chatter.turn()
-        turn_seconds, is_new_engine = time.monotonic() - started, False
+        turn_seconds = time.monotonic() - started
+        is_new_engine = False
         eventually(lambda: any(session["blocks"] for session in server.ctl("session", "list")["sessions"]))
         for number in range(rounds):
-            killed, before = [], len(chatter.acknowledged)
+            killed = []
+            before = len(chatter.acknowledged)
             talking = pool.submit(chatter.talk, killed)
             # The first turn after a start is slow, so few kills would otherwise come after an acknowledgement.
             if rng.random() < 0.6:

@@ -36,7 +36,8 @@ def plain(tmp_path):
     ],
 )
 def test_after_a_restart_the_engine_answers_as_from_its_own_cache(tmp_path, kind, flags):
-    model, flags = write_model(tmp_path / "model.gguf", kind), (*ONE_SLOT, "--metrics", *flags.split())
+    model = write_model(tmp_path / "model.gguf", kind)
+    flags = (*ONE_SLOT, "--metrics", *flags.split())
     sibling = opening(SYSTEM, "Is anybody at home?")
     with LlamaServer(*flags, model=model) as alone:
         first = ask(alone, QUESTION)
@@ -50,7 +51,8 @@ def test_after_a_restart_the_engine_answers_as_from_its_own_cache(tmp_path, kind
         ask(stack.gateway, continued(QUESTION, first)).assert_continues_like(second)
         stack.restart_engine()
         stack.wait_for_log("the KV cache is in namespace")
-        before, answer = computed_by(stack.engine), ask(stack.gateway, sibling)
+        before = computed_by(stack.engine)
+        answer = ask(stack.gateway, sibling)
         assert answer.cached_tokens >= 0.95 * len(SYSTEM)
         assert computed_by(stack.engine) - before < 64, "the system prompt was computed"
         if "--cache-type-k" not in flags:
@@ -81,7 +83,8 @@ def test_a_template_that_rewrites_the_answer_continues_from_the_state_before_it(
 
 
 def test_a_restored_slot_does_not_return_to_a_checkpoint_of_its_former_conversation(tmp_path):
-    long, short = opening("Be brief.", text(3, 200)), opening("Be kind.", text(4, 120))
+    long = opening("Be brief.", text(3, 200))
+    short = opening("Be kind.", text(4, 120))
     with Stack(write_model(tmp_path / "model.gguf", "recurrent"), (*ONE_SLOT, "--cache-ram", "0")) as stack:
         first = ask(stack.gateway, long)
         ask(stack.gateway, short)

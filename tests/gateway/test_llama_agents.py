@@ -46,7 +46,8 @@ def test_each_prompt_begins_with_the_tokens_of_the_turn_before(model, engine, se
             last = chat.turn()
             _, former = rendered(llama, last.requests[0])
             for _ in range(5):
-                turn, before = chat.turn(), last.requests[0]
+                turn = chat.turn()
+                before = last.requests[0]
                 new = [{"role": "tool", "tool_call_id": made["id"]} for made in last.written.get("tool_calls", ())]
                 new = [message | {"content": "\a"} for message in new or user("")]
                 text, alone = rendered(llama, before, messages=[*before["messages"], last.written, *new])
@@ -56,14 +57,17 @@ def test_each_prompt_begins_with_the_tokens_of_the_turn_before(model, engine, se
                     assert tokens[:known] == alone[:known], (seed, text)
                     assert name in REWRITING or tokens[: len(former)] == former, (seed, text)
                     assert all(text.count(item["content"]) == 1 for item in turn.given if "content" in item), seed
-                last, former = turn, tokens
+                last = turn
+                former = tokens
 
 
 def test_the_engine_parses_each_kind_of_call_and_finds_it_cached_in_the_next_turn(tmp_path):
     uses = [USES[name] for name in ("member", "shell", "local shell", "deletion", "search")] + FOUND[:1]
     uses += [USES["custom"]._replace(arguments={"input": 'a"\n'}), USES["computer"]]
     calls = {f"use-{n}": (use.function, use.arguments) for n, use in enumerate(uses)}
-    tools, history, total = [use.tool for use in uses], [], 0
+    tools = [use.tool for use in uses]
+    history = []
+    total = 0
     with Stack(write_cued_model(tmp_path / "cued.gguf", calls), engine_flags()) as stack:
         for cue, use in zip(calls, uses, strict=True):
             history += user(cue)

@@ -73,7 +73,8 @@ def test_a_message_has_the_prompt_the_answer_and_the_hits_of_the_engine_alone(tm
         for seed in seeds(40):
             body = random_message(seed)
             reply = send(stack.gateway, ROUTE, body)
-            ours, theirs = message_of(reply), message_of(send(alone, ROUTE, body))
+            ours = message_of(reply)
+            theirs = message_of(send(alone, ROUTE, body))
             if LLAMA_BUILD == "oldest":
                 theirs["stop_sequence"] = None  # Its chat completions do not say what has stopped them.
             elif theirs["stop_sequence"]:
@@ -120,7 +121,8 @@ def test_the_web_ui_and_the_other_routes_answer_as_without_the_gateway(tmp_path)
             ("/embedding", {"content": "hi"}),
             ("/v1/audio/transcriptions", form, {"Content-Type": "multipart/form-data; boundary=x"}),
         ]:
-            ours, theirs = send(stack.gateway, *request), send(alone, *request)
+            ours = send(stack.gateway, *request)
+            theirs = send(alone, *request)
             assert (ours.start, ours.body) == (theirs.start, theirs.body), request
             for name, value in theirs.headers.items():
                 assert name.startswith(("Keep-Alive", "Connection", "Access-Control")) or ours.headers[name] == value

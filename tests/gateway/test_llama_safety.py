@@ -93,7 +93,8 @@ def test_an_engine_that_restarts_with_a_change_gets_its_own_cache(plain, change)
 
 @pytest.mark.parametrize("moment", ["restore", "save"])
 def test_a_restart_with_other_weights_just_before_an_action_mixes_nothing(plain, tmp_path, moment):
-    other, has_swapped = write_model(tmp_path / "other.gguf", seed=1), threading.Event()
+    other = write_model(tmp_path / "other.gguf", seed=1)
+    has_swapped = threading.Event()
 
     def swap(action, name):
         if action == moment and "probe" not in name and not has_swapped.is_set():
@@ -253,7 +254,8 @@ def test_tenants_share_neither_blocks_nor_slots_even_through_two_gateways(plain,
     command = [program("kvkeepctl"), "token", "create", "--role", "write", "--file", tmp_path / "tokens"]
     ada, bob, eve = (subprocess.check_output([*command, name], text=True).strip() for name in ("ada", "bob", "eve"))
     with Stack(plain, gateway_flags=flags, server_flags=flags) as stack:
-        one, other = stack.gateway, stack.add_gateway(*flags)
+        one = stack.gateway
+        other = stack.add_gateway(*flags)
         first = ask(one, QUESTION, ada)
         assert ask(one, QUESTION, bob).cached_tokens == 0
         secret = opening(text(2, 500), "Who is there?")

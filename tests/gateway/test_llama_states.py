@@ -9,7 +9,8 @@ pytestmark = pytest.mark.llama
 
 FLAGS = ("--parallel", "1", "--ctx-size", "4096", "--metrics")
 # A question with the tokens of the template behind it.
-QUESTION_TOKENS, BLOCK = 40 + 13, 32
+QUESTION_TOKENS = 40 + 13
+BLOCK = 32
 
 
 def about_the_document(number):
@@ -19,7 +20,8 @@ def about_the_document(number):
 def work_for(stack, messages):
     """Returns the answer, and checks its `cached_tokens` against the engine's own count."""
     stack.wait_for_log("the KV cache is in namespace")
-    before, answer = computed_by(stack.engine), ask(stack.gateway, messages)
+    before = computed_by(stack.engine)
+    answer = ask(stack.gateway, messages)
     computed = computed_by(stack.engine) - before
     # The oldest build drops its checkpoints before a restore only if it computes a token.
     assert 0 <= computed - (answer.prompt_tokens - answer.cached_tokens) <= (LLAMA_BUILD == "oldest")
@@ -53,21 +55,24 @@ def test_the_checkpoints_of_the_engine_still_hit_after_another_chat(tmp_path, ki
     chats = [about_the_document(1), opening("Be brief.", text(5, 200)), about_the_document(2), about_the_document(3)]
     with LlamaServer(*FLAGS, model=model) as alone, Stack(model, FLAGS) as stack:
         for chat in chats:
-            expected, (answer, _) = ask(alone, chat), work_for(stack, chat)
+            expected = ask(alone, chat)
+            (answer, _) = work_for(stack, chat)
             assert answer.cached_tokens >= expected.cached_tokens
             answer.assert_computed_like(expected)
 
 
 @pytest.mark.parametrize("kind", ["window", "hybrid", "recurrent"])
 def test_a_late_turn_stores_no_more_than_an_early_one(tmp_path, kind):
-    messages, sizes = opening(text(1, 300), "Hello"), {}
+    messages = opening(text(1, 300), "Hello")
+    sizes = {}
     with Stack(write_model(tmp_path / "model.gguf", kind), FLAGS) as stack:
         for turn in range(1, 21):
             # Each turn adds three blocks, so that all have ends of the same size.
             messages = continued(messages, ask(stack.gateway, messages), text(turn, 63))
             if turn in (1, 2, 19, 20):
                 sizes[turn] = stored_bytes(stack)
-    early, late = sizes[2] - sizes[1], sizes[20] - sizes[19]
+    early = sizes[2] - sizes[1]
+    late = sizes[20] - sizes[19]
     print(f"{kind}: turn 2 stores {early} bytes, and turn 20 {late}")
     assert 0 < late <= 1.2 * early
 
@@ -76,10 +81,8 @@ def test_a_late_turn_stores_no_more_than_an_early_one(tmp_path, kind):
 def test_a_long_prompt_stores_little_beyond_its_full_attention_layers(tmp_path, flags):
     # As in Gemma 3, one layer in six has full attention.
     window = "gemma3.attention.sliding_window=int:128,gemma3.attention.sliding_window_pattern=int:6"
-    model, messages = (
-        write_model(tmp_path / "model.gguf", "window", size=Size(128, 2, 6)),
-        opening("Hi.", text(1, 3950)),
-    )
+    model = write_model(tmp_path / "model.gguf", "window", size=Size(128, 2, 6))
+    messages = opening("Hi.", text(1, 3950))
     with Stack(model, (*FLAGS, "--override-kv", window, *flags)) as stack:
         first = ask(stack.gateway, messages)
         ratio = stored_bytes(stack) / (first.slot_tokens * 256)
@@ -90,10 +93,8 @@ def test_a_long_prompt_stores_little_beyond_its_full_attention_layers(tmp_path, 
 
 
 def test_a_window_that_is_not_full_yet_is_continued(tmp_path):
-    flags, messages = (
-        (*ONE_SLOT, "--override-kv", "gemma3.attention.sliding_window=int:512"),
-        opening("Hi.", text(1, 300)),
-    )
+    flags = (*ONE_SLOT, "--override-kv", "gemma3.attention.sliding_window=int:512")
+    messages = opening("Hi.", text(1, 300))
     with Stack(write_model(tmp_path / "model.gguf", "window"), flags) as stack:
         first = ask(stack.gateway, messages)
         stack.restart_engine()

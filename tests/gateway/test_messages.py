@@ -29,13 +29,15 @@ def message_of(reply):
         return reply.json
     start, *events, end, stop = reply.events
     assert [event["type"] for event in (start, end, stop)] == ["message_start", "message_delta", "message_stop"]
-    blocks, unfinished = [], {}
+    blocks = []
+    unfinished = {}
     for event in events:
         if event["type"] == "content_block_start":
             assert event["index"] == len(blocks)
             blocks.append(unfinished.setdefault(event["index"], event["content_block"]))
         elif event["type"] == "content_block_delta":
-            block, (name,) = unfinished[event["index"]], set(event["delta"]) - {"type"}
+            block = unfinished[event["index"]]
+            (name,) = set(event["delta"]) - {"type"}
             block[name] = block.get(name, "") + event["delta"][name]
         elif "partial_json" in (block := unfinished.pop(event["index"])):
             block["input"] = json.loads(block.pop("partial_json"))
@@ -113,7 +115,8 @@ def test_a_translated_answer_has_its_thinking_text_and_calls(engine, translating
 
 
 def test_errors_have_anthropics_form(engine, translating, recorder, proxy):
-    (gateway, key), engine.context = translating, 5
+    (gateway, key) = translating
+    engine.context = 5
     recorder.replies[ROUTE] = 503, {}, {"error": {"message": "Loading model"}}
     for reply, status, kind, words in [
         (send(gateway, ROUTE, MESSAGE, {"x-api-key": "wrong"}), 401, "authentication_error", "API key"),

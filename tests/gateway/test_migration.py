@@ -79,8 +79,10 @@ def test_a_deleted_conversation_does_not_move_again_from_a_backup_of_its_session
 
 
 def test_an_administrator_moves_the_conversations_of_a_tenant(engine, tmp_path):
-    flags, database = ("--tokens-file", tmp_path / "tokens"), Sqlite(tmp_path)
-    admin, ada = token(flags[1], "ops", "admin"), token(flags[1], "ada")
+    flags = ("--tokens-file", tmp_path / "tokens")
+    database = Sqlite(tmp_path)
+    admin = token(flags[1], "ops", "admin")
+    ada = token(flags[1], "ada")
     with Server(*flags) as server, Gateway(engine.url, server.endpoint, *flags) as gateway:
         conversation = gateway.client(ada).conversations.create(items=user("one")).id
         gateway.kill()

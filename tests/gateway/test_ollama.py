@@ -113,10 +113,13 @@ def test_an_answer_ends_at_the_context_instead_of_displacing_the_history(ollama,
 
 @pytest.mark.parametrize("seed", seeds(20))
 def test_a_history_that_fits_gets_the_answer_of_ollama_alone(ollama, client, seed):
-    draw, items, messages = random.Random(seed), [], []
+    draw = random.Random(seed)
+    items = []
+    messages = []
     for turn in range(draw.randrange(3)):
         question, thought, result = (text(draw.random(), draw.randint(2, 30)) for _ in range(3))
-        call, name = {"name": "open", "arguments": json.dumps({"box": 'é"' + result})}, f"call_{turn}"
+        call = {"name": "open", "arguments": json.dumps({"box": 'é"' + result})}
+        name = f"call_{turn}"
         items += [
             {"role": "user", "content": question},
             {"type": "reasoning", "summary": [], "content": [{"type": "reasoning_text", "text": thought}]},
@@ -132,7 +135,8 @@ def test_a_history_that_fits_gets_the_answer_of_ollama_alone(ollama, client, see
     options = dict(
         draw.sample(sorted(choices.items()), 2), seed=seed, reasoning={"effort": draw.choice(["none", "low"])}
     )
-    tools, last = draw.choice([[], [OPEN]]), history(1)
+    tools = draw.choice([[], [OPEN]])
+    last = history(1)
     theirs = {"max_tokens": 12, "tools": [{"type": "function", "function": tool} for tool in tools]} | options
     # Other batches round differently, so both compared requests must find their prompt cached.
     alone(ollama, messages + last, **theirs)
@@ -163,7 +167,8 @@ def test_schemas_calls_and_log_probabilities_arrive(ollama, client):
         max_output_tokens=1, top_logprobs=2, include=["message.output_text.logprobs"], **options
     )
     choice, _ = alone(ollama, history(1), max_tokens=1, temperature=0, logprobs=True, reasoning_effort="none")
-    [expected], [found] = choice["logprobs"]["content"], reply.output[0].content[0].logprobs
+    [expected] = choice["logprobs"]["content"]
+    [found] = reply.output[0].content[0].logprobs
     assert (found.logprob, len(found.top_logprobs)) == (pytest.approx(expected["logprob"], abs=0.02), 2)
 
 

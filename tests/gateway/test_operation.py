@@ -53,7 +53,8 @@ def test_tls_serves_a_renewed_certificate_and_outlasts_a_damaged_one(engine, ser
             connection.request("POST", "/v1/responses", '{"input": "hi", "stream": true}')
             return b"response.completed" in connection.getresponse().read()
 
-    old, flags = certify(tmp_path, 2), ["--tls-cert", tmp_path / "cert.pem", "--tls-key", tmp_path / "key.pem"]
+    old = certify(tmp_path, 2)
+    flags = ["--tls-cert", tmp_path / "cert.pem", "--tls-key", tmp_path / "key.pem"]
     with Monitored(engine.url, server.endpoint, *flags) as gateway, socket.create_connection((gateway.host, 8100)):
         assert "ready at https://" in gateway.log() and works(old)
         eventually(lambda: "expires in 1 days" in gateway.log())
@@ -73,7 +74,8 @@ def test_a_gateway_is_ready_while_its_engine_and_its_store_answer(recorder, tmp_
         eventually(lambda: (got := send(gateway, "/ready")).start == status and parts.items() <= got.json.items())
         assert send(gateway, "/health").start == 200
 
-    flags, database = ["--tokens-file", tmp_path / "tokens"], Sqlite(tmp_path)
+    flags = ["--tokens-file", tmp_path / "tokens"]
+    database = Sqlite(tmp_path)
     token(flags[1], "ada")
     with (
         Server(*flags) as server,
@@ -98,7 +100,8 @@ def test_a_gateway_is_ready_while_its_engine_and_its_store_answer(recorder, tmp_
 
 def test_every_format_is_counted_and_logged_without_its_text(recorder, server):
     anthropic = {"input_tokens": 6, "cache_creation_input_tokens": 30, "cache_read_input_tokens": 64}
-    chunks, body = stream_of(ANSWER, {"choices": [], "usage": USAGE}), {"model": MODEL, "input": "secret"}
+    chunks = stream_of(ANSWER, {"choices": [], "usage": USAGE})
+    body = {"model": MODEL, "input": "secret"}
     cases = [
         ("responses", "chat/completions", chunks),
         ("completions", "completions", {"usage": USAGE}),
@@ -174,7 +177,8 @@ def test_only_the_log_names_the_address_of_what_is_down():
 def test_the_errors_of_a_router_lose_their_addresses(recorder, proxy):
     text = "At 12:30, std::bad 1.5 from {}, {}.\n{} é{} [{}]"
     named = ("http://pod.example/v1", "192.0.2.1:80", "pod-1:8000", "[2001:db8::1]:80", "192.0.2.7")
-    error, expected = {"error": {"message": text.format(*named), "code": 500}}, text.format(*["(address)"] * 5)
+    error = {"error": {"message": text.format(*named), "code": 500}}
+    expected = text.format(*["(address)"] * 5)
     for status, body in [(500, error), (200, stream_of(error))]:
         recorder.replies = dict.fromkeys(["/v1/chat/completions", "/v1/messages"], (status, {}, body))
         for route in ("chat/completions", "messages", "responses"):

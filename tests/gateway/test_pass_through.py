@@ -19,7 +19,8 @@ PREFLIGHT = {"Access-Control-Request-Method": "POST", "Access-Control-Request-He
 
 
 def test_other_routes_pass_with_their_queries_headers_and_bytes(recorder, proxy):
-    upload, page = random.Random(1).randbytes(300_000), gzip.compress(b"<html>")
+    upload = random.Random(1).randbytes(300_000)
+    page = gzip.compress(b"<html>")
     headers = {
         "Content-Type": "multipart/form-data; boundary=x",
         "Accept-Encoding": "gzip",
@@ -35,8 +36,10 @@ def test_other_routes_pass_with_their_queries_headers_and_bytes(recorder, proxy)
         ("GET", "/metrics"),
         ("GET", "/"),
     ]:
-        body, recorder.replies[target] = None if method == "GET" else upload, (207, answered, page)
-        reply, got = send(proxy, target, body, headers, method), recorder.requests.pop()
+        body = None if method == "GET" else upload
+        recorder.replies[target] = (207, answered, page)
+        reply = send(proxy, target, body, headers, method)
+        got = recorder.requests.pop()
         assert (got.start, got.body, reply.start, reply.body) == (f"{method} {target}", body or b"", 207, page)
         assert {name: got.headers[name] for name in headers} == headers
         assert {name: reply.headers[name] for name in answered} == answered
@@ -86,7 +89,8 @@ def test_a_websocket_is_tunnelled(recorder, proxy):
 
 
 def spellings(path):
-    letter, rest = ord(path[1]), path[2:]
+    letter = ord(path[1])
+    rest = path[2:]
     yield from (path, f"/{path}", f"{path}/", f"{path}%3Fa", f"{path}%00", f"{path};a", f"{path}%20")
     yield from (f"/{escape}{letter:x}{rest}" for escape in ("%", "%25", "%u00"))
     yield from (f"{start}{path}" for start in ("/.", "/%2e", "/a/..", "/a/%2E%2e", "/a\\..", "/tokenize%2f.."))

@@ -140,7 +140,8 @@ def continuing(folder, release, name, flags):
         expected = restart_with(stack.server, release, f"llama-{name}")
         assert hashlib.sha256(model.read_bytes()).hexdigest() == expected["weights"], "tiny_models.py has changed"
         stack.gateway.start()
-        answer, released = ask(stack.gateway, expected["messages"]), Answer(*expected["answer"])
+        answer = ask(stack.gateway, expected["messages"])
+        released = Answer(*expected["answer"])
         answer.assert_computed_like(released)
         yield stack, answer, released
 

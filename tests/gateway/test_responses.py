@@ -199,7 +199,9 @@ def test_responses_expire_and_conversations_do_not(engine, server):
 
 
 def test_a_history_beyond_the_context_is_refused_or_cut_at_the_same_turn_for_a_while(client, engine):
-    engine.context, previous, beginnings = 2000, None, []
+    engine.context = 2000
+    previous = None
+    beginnings = []
     for turn in range(40):
         messages = [{"role": "system", "content": "rule"}] * (turn == 0) + [{"role": "user", "content": f"{turn:<100}"}]
         previous = ask(client, messages, previous_response_id=previous, truncation="auto").id
@@ -216,7 +218,8 @@ def test_a_history_beyond_the_context_is_refused_or_cut_at_the_same_turn_for_a_w
 
 
 def test_a_long_run_of_an_agent_is_cut_between_its_steps_and_keeps_its_task(client, engine):
-    engine.context, items = 500, [{"role": "user", "content": "task"}]
+    engine.context = 500
+    items = [{"role": "user", "content": "task"}]
     for n in range(10):
         items += [{"type": "function_call", "call_id": f"c{n}", "name": "time", "arguments": "{}"}]
         items += [{"type": "function_call_output", "call_id": f"c{n}", "output": f"{n:<100}"}]
@@ -240,7 +243,8 @@ def test_an_engine_that_dies_in_its_answer_gives_an_error_and_stores_no_turn(cli
 @pytest.mark.parametrize("is_streamed", [False, True])
 @pytest.mark.parametrize("route", ["responses", "chat"])
 def test_a_client_that_disconnects_cancels_its_request(client, engine, route, is_streamed):
-    conversation, impatient = client.conversations.create(), client.with_options(timeout=0.5)
+    conversation = client.conversations.create()
+    impatient = client.with_options(timeout=0.5)
     engine.say("Hal", WAIT, "lo")
 
     def send(client):

@@ -27,8 +27,11 @@ pytestmark = pytest.mark.llama
 class Serve(Process):
     def __init__(self, model):
         super().__init__(ready="gateway +ready at")
-        self.model, self.host, self.folder = model, own_host(), self.temporary_folder()
-        self.url, self.sizes = f"http://{self.host}:8100/v1", ["--dram=64MiB", "--nvme=256MiB"]
+        self.model = model
+        self.host = own_host()
+        self.folder = self.temporary_folder()
+        self.url = f"http://{self.host}:8100/v1"
+        self.sizes = ["--dram=64MiB", "--nvme=256MiB"]
         self.flags = ["--conversations", "--host", self.host]
         path = f"{program('kvkeepd').parent}:{Path(llama('server')).parent}:{os.environ['PATH']}"
         self.environment = dict(LlamaServer.economy) | {"PATH": path}
@@ -40,7 +43,8 @@ class Serve(Process):
 
     def programs(self):
         """Returns the ids of the processes that have inherited this command's environment."""
-        found, marks = {}, {b"--listen=": "gateway", b"--slot-save-path": "engine", b"--detached": "server"}
+        found = {}
+        marks = {b"--listen=": "gateway", b"--slot-save-path": "engine", b"--detached": "server"}
         for process in Path("/proc").glob("[0-9]*"):
             try:
                 command = (process / "cmdline").read_bytes()
@@ -103,7 +107,8 @@ def test_a_killed_command_leaves_no_program_and_a_killed_server_returns(serve):
     # Without vLLM, a GGUF model needs no flag.
     serve.flags.remove("--conversations")
     client = serve.start().client()
-    conversation, slots = client.conversations.create().id, Path(serve.engine_flag("--slot-save-path"))
+    conversation = client.conversations.create().id
+    slots = Path(serve.engine_flag("--slot-save-path"))
     os.kill(server := serve.programs()["server"], signal.SIGKILL)
     say(client, conversation, "One")
     eventually(lambda: serve.programs().get("server", server) != server)
@@ -146,7 +151,8 @@ def test_keys_and_tls_guard_the_one_port_and_the_engine_accepts_only_the_gateway
     (tmp_path / "keys").write_text("# ours\r\nsecret-3 \r\n", encoding="utf-16")
     serve.flags += ["--ssl-cert-file", tmp_path / "crt", f"--ssl_keyfile={tmp_path}/key", "--port", 8200]
     serve.flags += ["--api-key", "secret-1", "secret-2", "--api-key-file", tmp_path / "keys"]
-    serve.url, trust = f"https://{serve.host}:8200/v1", ssl.create_default_context(cafile=tmp_path / "crt")
+    serve.url = f"https://{serve.host}:8200/v1"
+    trust = ssl.create_default_context(cafile=tmp_path / "crt")
     with Server() as server:
         serve.sizes = ["--endpoint", server.endpoint, "--database", tmp_path / "own.db"]
         conversation = serve.start().client("secret-1", verify=trust).conversations.create().id

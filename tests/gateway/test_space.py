@@ -87,7 +87,9 @@ def test_reasoning_that_no_branch_has_inherited_goes_with_its_thread(api, engine
 def test_exactly_the_items_of_the_remaining_histories_are_stored_once(api, engine, database, seed):
     rng = random.Random(f"{seed} {database.kind}")
     talk = api.conversation(user="ada")
-    histories, within, ids = {talk: []}, {talk}, {}
+    histories = {talk: []}
+    within = {talk}
+    ids = {}
 
     def listed(name):
         if name == talk:
@@ -170,7 +172,9 @@ def test_the_space_of_deleted_texts_is_used_for_texts_of_any_size(api, database)
 @pytest.mark.parametrize("seed", seeds(1))
 def test_erasures_leave_one_copy_of_the_other_texts_in_sqlite_and_none_of_their_own(engine, tmp_path, seed):
     """All words differ, so a copy shows as soon as it is made, and not only if it outlasts the erasure of its text."""
-    database, rng, numbers = Sqlite(tmp_path), random.Random(seed), itertools.count()
+    database = Sqlite(tmp_path)
+    rng = random.Random(seed)
+    numbers = itertools.count()
     words = {str(name): set() for name in range(4)}
     with serving(engine, database) as api:
         for number in range(80):

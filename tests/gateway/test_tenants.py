@@ -67,7 +67,8 @@ def test_a_second_choice_leaves_no_hit_in_the_slot_of_another_tenant(start, keys
 def test_without_a_slot_folder_tenants_reuse_only_their_own_slots(start, keys, tmp_path):
     with start() as stack:
         stack.gateway.kill()
-        flags, verbose = ["--tokens-file", tmp_path / "tokens"], {"KVKEEP_LOG": "kvkeep_gateway=debug"}
+        flags = ["--tokens-file", tmp_path / "tokens"]
+        verbose = {"KVKEEP_LOG": "kvkeep_gateway=debug"}
         with Gateway(stack.engine.url, stack.server.endpoint, *flags, environment=verbose) as gateway:
             assert [ask(gateway, SECRET, key).cached_tokens for key in keys] == [0, 0]
             ada, bob = keys

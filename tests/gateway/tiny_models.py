@@ -20,7 +20,8 @@ class Size(NamedTuple):
     layers: int
 
 
-SMALL, SMALLEST = Size(128, 2, 4), Size(32, 1, 2)
+SMALL = Size(128, 2, 4)
+SMALLEST = Size(32, 1, 2)
 
 
 def vocabulary():
@@ -93,7 +94,8 @@ def finish(writer):
 def write_model(path, kind="plain", seed=0, size=SMALL, for_any_request=False):
     """Without `for_any_request`, the model has no tokens for infilling, and only greedy answers consist of letters."""
     width, kv_heads, layers = size
-    writer, tokens = gguf.GGUFWriter(path, ARCHITECTURES[kind]), vocabulary()
+    writer = gguf.GGUFWriter(path, ARCHITECTURES[kind])
+    tokens = vocabulary()
     writer.add_context_length(4096)
     writer.add_embedding_length(width)
     writer.add_block_count(layers)
@@ -153,7 +155,8 @@ def write_adapter(path, kind="plain", size=SMALL):
     """Writes a LoRA adapter that changes the KV cache."""
     name = {"hybrid": "ffn_up.weight", "recurrent": "ssm_in.weight"}.get(kind, "attn_k.weight")
     rows, width = shapes_of_layer(kind, 0, size)[name]
-    writer, random = gguf.GGUFWriter(path, ARCHITECTURES[kind]), np.random.default_rng(0)
+    writer = gguf.GGUFWriter(path, ARCHITECTURES[kind])
+    random = np.random.default_rng(0)
     writer.add_type(gguf.GGUFType.ADAPTER)
     writer.add_string(gguf.Keys.Adapter.TYPE, "lora")
     writer.add_float32(gguf.Keys.Adapter.LORA_ALPHA, 4)
@@ -172,7 +175,9 @@ def write_control_vector(path, size):
 
 def write_projector(path, size):
     """Writes a vision encoder like that of Gemma 3, which turns an image into four tokens."""
-    writer, random, width = gguf.GGUFWriter(path, "clip"), np.random.default_rng(0), size.width
+    writer = gguf.GGUFWriter(path, "clip")
+    random = np.random.default_rng(0)
+    width = size.width
     writer.add_clip_has_vision_encoder(True)
     writer.add_clip_projector_type("gemma3")
     writer.add_vision_image_size(16)

@@ -116,7 +116,8 @@ def test_the_gateways_panels_have_data_and_each_outage_has_its_alert(site):
     prometheus.wait_for("GatewayErrors", site.ask)
     site.gateway.kill()
     prometheus.wait_for("GatewayDown")
-    certificate, key = site.gateway.folder / "crt", site.gateway.folder / "key"
+    certificate = site.gateway.folder / "crt"
+    key = site.gateway.folder / "key"
     request = "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=gateway -days 13"
     subprocess.run([*request.split(), "-out", certificate, "-keyout", key], check=True, capture_output=True)
     site.gateway.start("--tls-cert", certificate, "--tls-key", key)

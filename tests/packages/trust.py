@@ -13,7 +13,8 @@ import threading
 import time
 from pathlib import Path
 
-IMAGE, PODMAN = sys.argv[1], sys.argv[2:]
+IMAGE = sys.argv[1]
+PODMAN = sys.argv[2:]
 ROOTS = "/etc/ssl/certs/ca-certificates.crt"
 # Those of S3, Google Cloud Storage and Azure Blob Storage.
 CLOUDS = {"Amazon Root CA 1", "GTS Root R1", "DigiCert Global Root G2"}

@@ -14,7 +14,8 @@ from scripted_engine import MODEL, ScriptedEngine
 
 class Chat:
     def __init__(self, endpoint):
-        self.endpoint, self.running = endpoint, contextlib.ExitStack()
+        self.endpoint = endpoint
+        self.running = contextlib.ExitStack()
 
     @functools.cached_property
     def engine(self):

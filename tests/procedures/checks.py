@@ -71,7 +71,8 @@ def check_first_calls(world, names):
     """Unlike `check`, this leaves the server no time for background work."""
     model = world.model
     for name in (name for name in names if name not in model.private):
-        found, options = history(world, name), model.allowed(name)
+        found = history(world, name)
+        options = model.allowed(name)
         evidence = f"{name} is {found if isinstance(found, str) else f'{len(found)} long'}, allowed: {options}"
         require(options or found == "absent", "a deleted session stays deleted", evidence)
         for session in options:
@@ -120,7 +121,8 @@ def check(world, allowed=None, whole=()):
             is_full = world.was_full and fsck.code == 1 and len(fsck["problems"]) == 1 and "tier is full" in fsck.errors
             expect(fsck.code == 0 or is_full, "`fsck` succeeds when all is well", fsck)
             expect(not warnings or world.was_full, "`status` has no warning when all is well", warnings)
-        used, limit = world.host.nvme_file_bytes() // MIB, world.settings.nvme_mib
+        used = world.host.nvme_file_bytes() // MIB
+        limit = world.settings.nvme_mib
         expect(used <= limit, "the files of the NVMe tier respect nvme.bytes", f"{used} MiB instead of {limit}")
 
     eventually(attempt, world.wait_s)
@@ -132,7 +134,8 @@ def check_session(world, listed, options, is_reported):
     namespace = namespace_of(listed)
     require(namespace.startswith("private/") == (name in world.model.private), "a session keeps its privacy", listed)
     require(listed["durability"] == "durable", "a session stays durable", listed)
-    read, size = history(world, name, namespace), (listed["blocks"], listed["tokens"])
+    read = history(world, name, namespace)
+    size = (listed["blocks"], listed["tokens"])
     evidence = f"{name} is listed with {size[0]} blocks and {size[1]} tokens"
     found = [each for each in options if read == each.state.history(name) or (each.is_damaged and read == "corrupt")]
     require(found, "a session has its newest token ids", f"{evidence}, and has {read!s:.80}, allowed: {options}")
@@ -153,7 +156,8 @@ def check_session(world, listed, options, is_reported):
 
 def without_lost_end(world, name):
     """An operator may drop the end of a session, but nothing that the archive has of it."""
-    state, listed = world.model.stored[name].state, listed_session(world, name)
+    state = world.model.stored[name].state
+    listed = listed_session(world, name)
     rest = state.cut(listed["blocks"], listed["tokens"])
     is_enough = all(rest.contains(copy) for copy in world.model.copies(name) if state.contains(copy))
     return [Stored(rest, ANY_PIN)] if is_enough else []

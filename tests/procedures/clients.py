@@ -59,7 +59,8 @@ def fork(world):
     model = world.model
     if not (names := [name for name in intact(world) if name not in model.private]):
         return False
-    source, name = world.pick(names), world.new_name()
+    source = world.pick(names)
+    name = world.new_name()
     state = model.stored[source].state
     blocks = world.random.randint(1, len(state.keys))
     world.tell(f"{source} at block {blocks} to {name}")
@@ -91,7 +92,8 @@ def intact(world):
 def resume(world, name):
     """Opens a session. Returns its namespace, or None after a justified refusal."""
     model = world.model
-    was_absent, may_change = name not in model.stored, name not in intact(world)
+    was_absent = name not in model.stored
+    may_change = name not in intact(world)
     try:
         namespace = world.engine.open(name, name in model.private)
     except kvkeep.Error as error:

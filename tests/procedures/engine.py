@@ -71,7 +71,8 @@ class Engine:
 
     def append(self, namespace, name, state):
         """Stores what `state` adds to its parent."""
-        blocks, tokens = len(state.parent.keys), len(state.parent.tokens)
+        blocks = len(state.parent.keys)
+        tokens = len(state.parent.tokens)
         if error := self.put(namespace, state.keys, blocks).error:
             raise error
         namespace.sessions.append(

@@ -48,9 +48,12 @@ class Reply:
 class Host:
     def __init__(self, folder, storage):
         folder.mkdir(exist_ok=True)
-        self.folder, self.storage = folder, storage
+        self.folder = folder
+        self.storage = storage
         self.server = server = Kvkeepd(data=folder / "data", environment=storage.variables)
-        self.data, self.log, self.endpoint = server.data, server.log_file, server.endpoint
+        self.data = server.data
+        self.log = server.log_file
+        self.endpoint = server.endpoint
         self.settings = None  # of the last start that has succeeded
 
     @property

@@ -30,7 +30,8 @@ def folder_with_programs(text):
 
 def parse_options(arguments=None):
     parser = argparse.ArgumentParser(prog=COMMAND, description=__doc__)
-    add, programs = parser.add_argument, {"type": folder_with_programs, "metavar": "FOLDER"}
+    add = parser.add_argument
+    programs = {"type": folder_with_programs, "metavar": "FOLDER"}
     add("--seed", type=int, default=1, help="first seed (default: 1)")
     add("--seeds", type=int, default=1, help="number of sequences (default: 1)")
     add("--jobs", type=int, default=os.cpu_count(), help="sequences at a time (default: one for each processor)")
@@ -78,8 +79,12 @@ def bucket():
 
 
 def main():
-    options, began = parse_options(), time.monotonic()
-    actions, seconds, outcomes, failures = Counter(), Counter(), Counter(), defaultdict(list)
+    options = parse_options()
+    began = time.monotonic()
+    actions = Counter()
+    seconds = Counter()
+    outcomes = Counter()
+    failures = defaultdict(list)
     seeds = range(options.seed, options.seed + options.seeds)
     run = clusters.sequence.run if options.cluster else sequence.run
     with (

@@ -16,7 +16,8 @@ PATIENT_HEARTBEAT_MS = 4000
 
 
 def weights(world):
-    model, settings = world.model, world.settings
+    model = world.model
+    settings = world.settings
     if not settings.has_archive or settings.programs != world.programs:
         return {}
     return {
@@ -41,7 +42,8 @@ def readable_elsewhere(model):
 
 
 def let_sessions_leave(world):
-    model, names = world.model, can_leave(world.model)
+    model = world.model
+    names = can_leave(world.model)
 
     def attempt():
         staying = set(names) & set(active_sessions(world))
@@ -62,7 +64,8 @@ def let_sessions_leave(world):
 
 def lose_objects(world):
     """The storage loses the newest object of an idle session, or all of them."""
-    model, storage = world.model, world.host.storage
+    model = world.model
+    storage = world.host.storage
     name = world.pick(with_one_copy(model, model.idle))
     objects = storage.objects(name)
     lost = objects[world.random.choice([0, -1, -1]) :]
@@ -100,7 +103,8 @@ def accept_lost_objects(world, name):
     model = world.model
     if accept_loss(world, name)["deleted_sessions"]:
         return model.delete(name)
-    newest, found = model.copies(name)[0], history(world, name)
+    newest = model.copies(name)[0]
+    found = history(world, name)
     former = [state for state in newest.lineage() if state.history(name) == found]
     require(former, "an accepted loss leaves a former state", found)
     # Token ids can have an upload of their own, so blocks can be missing.
@@ -182,5 +186,6 @@ def take_over_and_back(world, second, engine, name):
     eventually(attempt, world.wait_s)
     second.stop()
     world.host.must("archive", "take-over", "--yes")
-    model.archived[name], model.stored[name] = [state], Stored(state, ANY_PIN)
+    model.archived[name] = [state]
+    model.stored[name] = Stored(state, ANY_PIN)
     world.count("a second cluster has taken over, and given the archive back")

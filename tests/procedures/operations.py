@@ -22,7 +22,8 @@ from promises import require
 
 def weights(world):
     """How likely each action is. Those that continue a story, such as a restore after a backup, are more likely."""
-    model, settings = world.model, world.settings
+    model = world.model
+    settings = world.settings
     has_data = any(model.stored[name].state.keys for name in model.whole())
     needs_restore = any(model.unique_copies(name) for name in model.archived)
     is_outdated = bool(model.backups) and model.backups[-1].sessions != model.stored
@@ -99,7 +100,8 @@ def wait_for_archive(world):
 
 
 def back_up(world):
-    model, settings = world.model, world.settings
+    model = world.model
+    settings = world.settings
     # The server may stop before it has recorded the uploads for which `stop` waits.
     unarchived = model.unarchived()
     stop(world)
@@ -117,7 +119,8 @@ def back_up(world):
 
 
 def restore_backup(world):
-    model, backup = world.model, world.random.choice(world.model.backups)
+    model = world.model
+    backup = world.random.choice(world.model.backups)
     stop(world)
     world.tell(f"replace the data folder with {backup.folder.name}")
     world.host.erase(world.host.data)
@@ -262,7 +265,8 @@ def start_with_wrong_settings(world):
 
 
 def rotate_key(world):
-    host, keys = world.host, (world.new_master_key(), *world.settings.master_keys)
+    host = world.host
+    keys = (world.new_master_key(), *world.settings.master_keys)
     host.write_keys("master-keys", keys)
     host.settings = replace(host.settings, master_keys=keys)
     host.must("encryption", "rotate")
@@ -281,9 +285,11 @@ def exportable(model):
 
 
 def export_session(world):
-    model, keys = world.model, world.settings.master_keys
+    model = world.model
+    keys = world.settings.master_keys
     name = world.pick(exportable(model))
-    path, namespace = world.host.folder / f"file-{len(model.files)}", namespace_of(listed_session(world, name))
+    path = world.host.folder / f"file-{len(model.files)}"
+    namespace = namespace_of(listed_session(world, name))
     reply = world.ctl("session", "export", name, path, "--namespace", namespace, *world.host.key_flags(keys))
     require(reply.code == 0, "a whole session can be exported", reply)
     check(world)
@@ -294,7 +300,8 @@ def export_session(world):
 
 
 def import_session(world):
-    model, keys = world.model, world.settings.master_keys
+    model = world.model
+    keys = world.settings.master_keys
     file = world.random.choice([file for file in model.files if file.name in model.damaged()] or model.files)
     has_new_id = world.chance(0.5 if file.name in model.whole() else 0.15)
     name = world.new_name(file.name in model.private) if has_new_id else file.name
@@ -305,7 +312,8 @@ def import_session(world):
         world.count("an import was refused: its master key was removed")
         keys = (file.master_key,)
 
-    before, content = model.stored.get(name), file.session.state
+    before = model.stored.get(name)
+    content = file.session.state
     is_new = not before and name not in model.archived
     is_same = before and before.state.equals(content)
     reply = world.ctl(*command, *world.host.key_flags(keys))
@@ -381,7 +389,9 @@ def prune(world, name):
 
 
 def restore_from_archive(world, everything=False):
-    model, name, copies = world.model, None, await_archive(world)
+    model = world.model
+    name = None
+    copies = await_archive(world)
     if not everything and world.chance(0.5):
         name = world.pick(set(model.damaged()) & set(model.archived), model.archived)
     names = [name] if name else list(model.archived)

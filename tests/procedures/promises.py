@@ -29,7 +29,8 @@ def expect(condition, promise, evidence):
 
 
 def eventually(attempt, seconds):
-    deadline, pause = time.monotonic() + seconds, 0.1
+    deadline = time.monotonic() + seconds
+    pause = 0.1
     while True:
         try:
             return attempt()

@@ -21,7 +21,8 @@ class World:
         # Large blocks fill the smallest NVMe tier, and do not fit into the smallest DRAM tier.
         self.is_large = draw.random() < 0.08
         self.block_bytes = MAX_BLOCK_BYTES if self.is_large else draw.choice([2048, 20_000, 65_536])
-        self.programs, self.wait_s = options.programs, options.wait_s
+        self.programs = options.programs
+        self.wait_s = options.wait_s
         programs = (draw.random() < 0.25 and options.old_programs) or options.programs
         self.first_settings = Settings(
             programs=programs,

@@ -33,7 +33,8 @@ def _fail_if_unlisted(report: pytest.TestReport | pytest.CollectReport) -> None:
     name = report.nodeid
     if listed().isdisjoint({name, name.partition("[")[0], name.partition("::")[0]}):
         why = report.longrepr[-1] if isinstance(report.longrepr, tuple) else report.longrepr
-        report.outcome, report.longrepr = "failed", f"{name}: {why}\n{ADVICE}"
+        report.outcome = "failed"
+        report.longrepr = f"{name}: {why}\n{ADVICE}"
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)

@@ -35,7 +35,8 @@ class Kvkeepd(Process):
         self.folder = self.log_file.parent
         self.data = data or self.folder / "data"
         self.memory = memory or self.temporary_folder(in_memory=True)
-        self.programs, self._wrapper = programs, wrapper
+        self.programs = programs
+        self._wrapper = wrapper
         self.endpoint = f"unix:{self.data}/kvkeepd.sock"
 
     def _program(self, name: str) -> Path:

@@ -19,7 +19,8 @@ class Minio(Process):
 
     def __init__(self, data: Path, host: str = "127.0.0.1") -> None:
         (data / "kvkeep").mkdir(parents=True)
-        self.address, secret = f"{host}:{free_port()}", secrets.token_hex(16)
+        self.address = f"{host}:{free_port()}"
+        secret = secrets.token_hex(16)
         self.variables = {
             "AWS_ENDPOINT": f"http://{self.address}",
             "AWS_ALLOW_HTTP": "true",

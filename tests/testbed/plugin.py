@@ -57,7 +57,8 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    selected, deselected = [], []
+    selected = []
+    deselected = []
     for item in items:
         if suite := _suite_of(item.path):
             item.add_marker(suite)

@@ -14,7 +14,8 @@ from typing import Self
 
 from .waiting import eventually
 
-START_SECONDS, STOP_SECONDS = 120, 90
+START_SECONDS = 120
+STOP_SECONDS = 90
 SHOWN_LOG_CHARACTERS = 4000
 
 
@@ -50,9 +51,12 @@ class Process:
         cwd: Path | None = None,
     ) -> None:
         """`ready` is the pattern that the standard output matches once the program has started."""
-        self.flags, self.environment = list(flags), dict(environment or {})
+        self.flags = list(flags)
+        self.environment = dict(environment or {})
         self.process: subprocess.Popen[bytes] | None = None
-        self._ready, self._cwd, self._log_start = ready, cwd, 0
+        self._ready = ready
+        self._cwd = cwd
+        self._log_start = 0
         self._temporary: list[Path] = []
         self.log_file = log_file or self.temporary_folder() / "log"
         self._output_file = self.log_file.with_suffix(".out")

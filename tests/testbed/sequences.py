@@ -23,7 +23,8 @@ class Violation(AssertionError):
 
 def shrink(items: Sequence[Item], fails: Callable[[list[Item]], bool]) -> list[Item]:
     """Removes ever shorter runs of items, until none can be removed without ending the failure."""
-    kept, length = list(items), max(1, len(items) // 2)
+    kept = list(items)
+    length = max(1, len(items) // 2)
     while True:
         before = end = len(kept)
         while end > 0:

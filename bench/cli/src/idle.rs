@@ -204,7 +204,8 @@ impl IdleNode {
         loop {
             let next = self.next_round().await?;
             let has_ended = next.requests - first.requests < 2 * next.scanned_objects.abs_diff(first.scanned_objects);
-            (result.start_requests, first) = (first.requests, next);
+            result.start_requests = first.requests;
+            first = next;
             if has_ended {
                 break;
             }
@@ -216,7 +217,8 @@ impl IdleNode {
             memory.push(private_bytes(self.pid).context("the node has ended")? as f64 / f64::from(1 << 20));
         }
         result.idle_requests_per_round = (last.requests - first.requests) as f64 / IDLE_ROUNDS as f64;
-        (result.memory_mib, result.active_sessions) = (median(&memory), last.active_sessions);
+        result.memory_mib = median(&memory);
+        result.active_sessions = last.active_sessions;
         Ok(())
     }
 
@@ -251,7 +253,8 @@ impl IdleNode {
             result.compared_sessions += 1;
         }
         let times = times.summary();
-        (result.record_p50_ms, result.record_p99_ms) = (times["p50"] / 1e3, times["p99"] / 1e3);
+        result.record_p50_ms = times["p50"] / 1e3;
+        result.record_p99_ms = times["p99"] / 1e3;
         result.record_requests = median(&requests);
         Ok(())
     }

@@ -119,8 +119,9 @@ impl ResponseRow {
     fn branch(mut self, tx: &Tx<'_>, name: LogId) -> Result<Thread> {
         let mut branch = Thread::create(tx, name, None)?;
         self.thread.state.users.iter().try_for_each(|user| branch.join(tx, *user))?;
-        (branch.state.length, branch.state.bookmark, branch.state.scope) =
-            (self.output.end, self.bookmark, self.thread.state.scope);
+        branch.state.length = self.output.end;
+        branch.state.bookmark = self.bookmark;
+        branch.state.scope = self.thread.state.scope;
         branch.inherit(tx, &mut self.thread)?;
         Ok(branch)
     }

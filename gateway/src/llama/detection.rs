@@ -266,7 +266,8 @@ impl Detector<'_> {
             if outside == limit {
                 return Ok(trims.then_some(self.props.context));
             }
-            (inside, outside) = (outside, limit.min(2 * outside));
+            inside = outside;
+            outside = limit.min(2 * outside);
         }
         // Most windows are a power of two.
         let mut next = outside - 1;

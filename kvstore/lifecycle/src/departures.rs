@@ -395,7 +395,8 @@ impl Departures {
             let is_due = sessions + blocks + known_objects > 0 || is_over(idle_ms, config.idle_ms);
             if is_due && self.may_leave(&name, &session) {
                 // The other nodes come to the same choice for the sessions in their charge.
-                (sessions, blocks) = (sessions.saturating_sub(1), blocks.saturating_sub(session.blocks()));
+                sessions = sessions.saturating_sub(1);
+                blocks = blocks.saturating_sub(session.blocks());
                 objects = objects.saturating_sub(known_objects);
                 leaving.extend((is_own || known_objects > 0).then_some((name, false)));
             } else if is_own && loses_blocks(&session, idle_ms) {

@@ -177,7 +177,8 @@ impl Scan {
             progress.is_large |= archive.complete().is_none();
             objects = objects.saturating_sub(page.new_objects);
             if page.next.is_none() {
-                (progress.last, progress.ended_ms) = (std::mem::take(&mut progress.running), ports.host.steady_ms());
+                progress.last = std::mem::take(&mut progress.running);
+                progress.ended_ms = ports.host.steady_ms();
                 progress.is_large &= progress.last.objects >= u64::from(archive.config.listed_objects) * 9 / 10;
             }
             if page.next.is_none() || objects <= budget / 20 {

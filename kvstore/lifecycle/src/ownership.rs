@@ -323,7 +323,8 @@ impl Ownership {
                 watch.signs_of_life += u32::from(new.beat != old.beat);
                 watch.skew_ms = new.stored_ms.abs_diff(self.ports.host.steady_ms());
             }
-            (watch.newest, watch.silent_since) = (newest.map(|beat| (beat, now)), None);
+            watch.newest = newest.map(|beat| (beat, now));
+            watch.silent_since = None;
         }
         watch.silent_since.get_or_insert(now);
         watch.own_since = watch.own_since.or(Some(now)).filter(|_| is_own);
@@ -362,7 +363,9 @@ impl Ownership {
             let uncounted = if is_due { self.watch.lock().uncounted.clone() } else { BTreeSet::new() };
             let count = |new: &mut OwnerRecord| {
                 if is_due && new == record {
-                    (new.count, new.nonce, new.stored_ms) = (new.count + 1, runtime.random(), newest.stored_ms);
+                    new.count += 1;
+                    new.nonce = runtime.random();
+                    new.stored_ms = newest.stored_ms;
                 }
             };
             // A log that cannot be written must not end the ownership.
@@ -418,11 +421,14 @@ impl Ownership {
                 if !record.is_taking_over {
                     record.former_term = record.term;
                 }
-                (record.term, record.claim, record.count) = (term, ports.new_uid(), 0);
+                record.term = term;
+                record.claim = ports.new_uid();
+                record.count = 0;
             }
             record.cluster = if record.cluster == 0 { record.claim } else { record.cluster };
-            (record.is_taking_over, record.has_rival, record.former_permit_ms) =
-                (former.is_some(), false, former_permit_ms);
+            record.is_taking_over = former.is_some();
+            record.has_rival = false;
+            record.former_permit_ms = former_permit_ms;
         };
         let first = self.heartbeat(&update(ports, begin).await?);
         let is_created = ports.archive.heartbeats.create(first).await?;

@@ -129,7 +129,8 @@ impl ReceiptCounter {
                 ports.archive.marks.certain_receipts(None, count.after, Urgency::Background).await?;
             for of_folder in receipts.chunk_by(|a, b| a.copy.scope() == b.copy.scope()) {
                 let folder = of_folder[0].copy.scope();
-                (count.after, count.folders) = (Some(folder), count.folders + 1);
+                count.after = Some(folder);
+                count.folders += 1;
                 count.settled += u64::from(of_folder[0].stored_ms < count.settled_ms && !ports.has_tombstone(folder));
             }
             let Some(RunningCount { before, removing, folders, settled, .. }) = running.take_if(|_| !has_more) else {
@@ -191,7 +192,9 @@ impl ReceiptCounter {
     /// Gives up the sessions that have vanished with their receipts.
     pub(crate) async fn accept(&self) -> Result<()> {
         let accept = |counts: &mut ReceiptCounts| {
-            (counts.removed, counts.missing, counts.missing_in_former_terms) = (counts.removed + counts.missing, 0, 0);
+            counts.removed += counts.missing;
+            counts.missing = 0;
+            counts.missing_in_former_terms = 0;
         };
         self.update(accept).await.map(drop)
     }

@@ -348,7 +348,8 @@ impl Repair<'_> {
             if blocks + tokens > 0 || (built.blocks() < copy.blocks() && is_ahead(copy, self.session)) {
                 new.uid = SetAside::Superseded.next_uid(copy.last.name.copy.uid, ports.new_uid());
             }
-            (lost.blocks, lost.tokens) = (lost.blocks + blocks, lost.tokens + tokens);
+            lost.blocks += blocks;
+            lost.tokens += tokens;
             self.replace(unfinished, new, lost).await
         };
         builder.build(&place.namespace, copy.session.durability, None, finish).await

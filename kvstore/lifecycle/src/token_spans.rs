@@ -230,7 +230,8 @@ mod tests {
             spans.truncate(kept.len());
             let first = spans.last().map_or(0, |last| last.end);
             spans.push(TextSpan { first, end, level, ..TextSpan::default() });
-            (written, most) = (written + end - first, most.max(spans.len()));
+            written += end - first;
+            most = most.max(spans.len());
         }
         assert!(written <= 200_000 && most <= 62, "{written} {most}");
     }

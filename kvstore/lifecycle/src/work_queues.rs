@@ -233,7 +233,8 @@ impl WorkPlanner {
         let mut backlog = 0;
         let mut ahead = 0;
         for upload in due {
-            (backlog, ahead) = (backlog + upload.bytes.unwrap_or(0), ahead + u32::from(upload.bytes.is_some()));
+            backlog += upload.bytes.unwrap_or(0);
+            ahead += u32::from(upload.bytes.is_some());
             // The storage can be slower than the budget, which shows in the age of the uploads that have no turn.
             let is_held_up = |late_ms| {
                 backlog / config.write_bytes_per_s.0.div_ceil(1000) > MAX_HOLDUP_MS

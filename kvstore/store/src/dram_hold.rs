@@ -23,7 +23,8 @@ impl<'a> DramHold<'a> {
         let mut left = store.quotas.share(tenant, Level::Upper, store.config.dram.bytes.0);
         let fits = |_, bytes| {
             let Some(rest) = left.checked_sub(bytes) else { return false };
-            (left, hold.pinned) = (rest, &digests[..=hold.pinned.len()]);
+            left = rest;
+            hold.pinned = &digests[..=hold.pinned.len()];
             true
         };
         store.retention.pin_while(digests, Level::Upper, fits).await;

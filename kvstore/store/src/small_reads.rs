@@ -45,7 +45,8 @@ pub async fn read_batch(
     let expect = |n: usize| expected(&found[n].1, reads[found[n].0].key.clone());
     RecordBatch::read(nvme, &places).await.decode(expect, |n, meta, part| {
         if deliver(found[n].0, meta, part) {
-            (parts, bytes) = (parts + 1, bytes + part.len() as u64);
+            parts += 1;
+            bytes += part.len() as u64;
         }
     });
     if parts > 0 {

@@ -24,7 +24,8 @@ pub async fn accept_loss(server: &Server, id: Option<&str>, consent: Consent) ->
     }
     loop {
         let reply = admin.accept_loss(id, &server.long_call()).await?;
-        (continued, deleted) = (continued + reply.continued_sessions, deleted + reply.deleted_sessions);
+        continued += reply.continued_sessions;
+        deleted += reply.deleted_sessions;
         if !reply.more {
             if continued + deleted == 0 && !server.out.json {
                 eprintln!("nothing was given up: `kvkeep archive fsck` shows the ids or folders of lost sessions");

@@ -79,7 +79,8 @@ impl<'a> ArchivePass<'a> {
 
     /// Records that everything before a token was handled, and that this many more objects were read.
     pub fn advance(&mut self, token: String, objects: u64) {
-        (self.token, self.objects) = (token, self.objects + objects);
+        self.token = token;
+        self.objects += objects;
         self.show();
     }
 

@@ -16,7 +16,8 @@ MARK = 0x4B564B50
 
 def address_of(params: xllamacpp.CommonParams) -> int:
     """Finds the C++ struct within the Python object by its first field."""
-    default, params.n_predict = params.n_predict, MARK
+    default = params.n_predict
+    params.n_predict = MARK
     offset = ctypes.string_at(id(params), type(params).__basicsize__).index(MARK.to_bytes(4, sys.byteorder))
     params.n_predict = default
     return id(params) + offset

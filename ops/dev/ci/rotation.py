@@ -37,10 +37,12 @@ def read_suites() -> list[Suite]:
 def turn_of(commit_times: Iterable[int], named: Mapping[int, int]) -> int:
     """Returns a number whose remainder is the share that is due. It advances by one with each landing, where a hash of the
     commit would repeat some shares and miss others. The commits at the times in `named` set it, and begin a landing."""
-    turn, began = 0, None
+    turn = 0
+    began = None
     for time in sorted(commit_times):
         if time in named or began is None or time - began > LANDING_SECONDS:
-            turn, began = named.get(time, turn + 1), time
+            turn = named.get(time, turn + 1)
+            began = time
     return turn
 
 

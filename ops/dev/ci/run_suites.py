@@ -69,7 +69,10 @@ def outcome_of(suite: Suite, limit_minutes: float) -> str:
 def run(suites: list[Suite], within_minutes: float, test_minutes: float = 0, backlog: Backlog | None = None) -> bool:
     """Runs the suites that are expected to end in time, and returns whether they all passed. `test_minutes`, the time of
     `make test`, shows how slow the machine is before any suite has."""
-    results, expected, spent, passed = [], 0.0, 0.0, True
+    results = []
+    expected = 0.0
+    spent = 0.0
+    passed = True
     for suite in suites:
         usual = expected + (TEST_MINUTES if test_minutes else 0)
         minutes = suite.minutes * (max(1.0, (spent + test_minutes) / usual) if usual else 1.0)
@@ -85,7 +88,9 @@ def run(suites: list[Suite], within_minutes: float, test_minutes: float = 0, bac
         if outcome == TOO_LONG and run_limit < own_limit:
             outcome = "NOT FINISHED"
         took = (time.monotonic() - began) / 60
-        expected, spent, passed = expected + suite.minutes, spent + took, passed and "FAILED" not in outcome
+        expected = expected + suite.minutes
+        spent = spent + took
+        passed = passed and "FAILED" not in outcome
         results.append(f"{suite.name}: {outcome} in {took:.1f} minutes ({suite.minutes} expected)")
         if backlog and outcome == "passed":
             backlog.remove(suite)

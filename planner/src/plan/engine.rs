@@ -197,7 +197,8 @@ impl Engine {
             let tokens @ 1.. = job.wanted(now).min(budget) else { continue };
             // Attention is limited by the operations for a prompt, and by reading the context for an answer.
             if job.computed < job.prompt {
-                (seconds, steps) = (seconds + prefill_seconds(setup, job.computed + tokens, job.computed), 1);
+                seconds += prefill_seconds(setup, job.computed + tokens, job.computed);
+                steps = 1;
             } else {
                 seconds += per_token + per_context * f64::from(job.computed);
                 steps = steps.min(job.total - job.computed);

@@ -65,7 +65,8 @@ pub fn read<'a>(
                 } else {
                     match parse(&text, line, names) {
                         Ok(row) if row.is_request() || is_known || !(may_wrap || is_wrapped) => {
-                            (rows_at, end.is_array) = (Some(open.len()), !open.is_empty());
+                            rows_at = Some(open.len());
+                            end.is_array = !open.is_empty();
                             long_at = None;
                             each(row, names)?;
                             continue;
@@ -168,7 +169,8 @@ impl<R: BufRead> JsonScanner<R> {
             let last = chunk.iter().position(|&byte| {
                 lines += u64::from(byte == b'\n');
                 if is_string {
-                    (is_string, is_escaped) = (is_escaped || byte != b'"', !is_escaped && byte == b'\\');
+                    is_string = is_escaped || byte != b'"';
+                    is_escaped = !is_escaped && byte == b'\\';
                     return byte == b'\n';
                 }
                 match byte {

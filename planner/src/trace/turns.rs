@@ -35,7 +35,8 @@ impl Turns {
                     tokens <= MAX_INPUT_TOKENS,
                     "its session has {tokens} tokens, and the limit is {MAX_INPUT_TOKENS}"
                 );
-                (line.info.input_tokens, line.blocks) = (tokens, before.blocks);
+                line.info.input_tokens = tokens;
+                line.blocks = before.blocks;
                 line.blocks.truncate((before.info.input_tokens / line.tokens_per_part) as usize);
                 let name = [session, tokens.into()].map(u64::to_le_bytes);
                 let blocks =

@@ -134,7 +134,9 @@ class Binding:
             self._namespace.close()
 
     def _start(self) -> None:
-        self._process, self._woken, self._decided = os.getpid(), threading.Event(), threading.Event()
+        self._process = os.getpid()
+        self._woken = threading.Event()
+        self._decided = threading.Event()
         threading.Thread(target=self._run, name="kvkeep-binding", daemon=True).start()
 
     def _run(self) -> None:
@@ -200,7 +202,10 @@ class Binding:
             return 0.0
         if self._namespace is None or self.problem is not None:
             self._log_ready(namespace)
-        self._namespace, self.is_ready, self.problem, self._warned_at = namespace, True, None, 0.0
+        self._namespace = namespace
+        self.is_ready = True
+        self.problem = None
+        self._warned_at = 0.0
         self._is_refused = False
         self._decided.set()
         return _CHECK_EVERY
@@ -218,7 +223,8 @@ class Binding:
             raise NoNamespace(f"another configuration has taken namespace {namespace.name}. Restart the engine")
 
     def _lost(self, why: str) -> float:
-        self.is_ready, self.problem = False, why
+        self.is_ready = False
+        self.problem = why
         if not self._warned_at or time.monotonic() - self._warned_at > _WARN_EVERY:
             self._warned_at = time.monotonic()
             self._say(
@@ -238,7 +244,8 @@ class Binding:
     def _complain(self, message: str) -> None:
         if message != self.problem:
             self._say(logging.WARNING, message)
-        self.is_ready, self.problem = False, message
+        self.is_ready = False
+        self.problem = message
 
     def _log_choice(self, choice: Choice) -> None:
         if choice.retired:

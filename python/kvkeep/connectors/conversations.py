@@ -31,7 +31,8 @@ _THREADS = 4
 _REQUEST_BYTES = 1024
 """Memory of a waiting request without its token ids and keys."""
 _CALL_SECONDS = 120.0
-_FIRST_PAUSE, _MAX_PAUSE = 0.05, 2.0
+_FIRST_PAUSE = 0.05
+_MAX_PAUSE = 2.0
 _CLOSING_BLOCK_SECONDS = 1.0
 """In an engine that stops, blocks that have not arrived after this time never will."""
 _TEMPORARY = ("unreachable", "late", "expired")

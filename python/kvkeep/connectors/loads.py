@@ -102,7 +102,8 @@ class Loads:
             steps = max(0, math.ceil((queue + self._loading(tiers[:end])) / self._step) - 1)
             seconds = steps * self._step + (self._computing(first + end, first + count) or 0.0)
             if seconds <= fastest:
-                best, fastest = end, seconds
+                best = end
+                fastest = seconds
         return best if self._running else self._with_trial(best, tiers, now)
 
     def _with_trial(self, chosen: int, tiers: bytes, now: float) -> int:

@@ -80,7 +80,8 @@ def vllm_tier() -> type:
         self.refused.append(result(job_metadata.job_id, False))
 
     def take_refused(self: Any, *_: Any, **__: Any) -> Any:
-        refused, self.refused = self.refused, []
+        refused = self.refused
+        self.refused = []
         return refused
 
     return _subclass(

@@ -93,7 +93,8 @@ impl Outbox {
     pub(super) fn flush(&mut self) {
         if self.events > 0 {
             Output::Batch(Packer::default().array(self.events).raw(&self.batch.take()).take()).send(&self.python);
-            (self.events, self.tokens) = (0, 0);
+            self.events = 0;
+            self.tokens = 0;
         }
     }
 

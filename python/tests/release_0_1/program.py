@@ -15,7 +15,8 @@ about = ns.describe()
 assert (about["standing"], about.get("way")["wire"]) == ("ready", "socket")
 ns.after_fork()
 
-keys, data = [short(str(n)) for n in range(3)], [bytes([n + 1]) * BYTES for n in range(3)]
+keys = [short(str(n)) for n in range(3)]
+data = [bytes([n + 1]) * BYTES for n in range(3)]
 call = kvkeep.Call("r", info=kvkeep.RequestInfo(session=7, hint="ends"))
 events = ns.watch_events()
 stored = ns.put_from(keys[:2], places=data[:2], cls="cache")

@@ -22,6 +22,7 @@ tools = [weather]
 if sys.argv[1] == "built-in":
     shell = ShellTool(executor=lambda request: f"ran {request.data.action.commands[0]}")
     tools += [shell, ApplyPatchTool(editor=Editor()), WebSearchTool()]
-agent, session = Agent(name="assistant", instructions="Be brief.", model=model, tools=tools), SQLiteSession("chat")
+agent = Agent(name="assistant", instructions="Be brief.", model=model, tools=tools)
+session = SQLiteSession("chat")
 for question in sys.argv[2:]:
     print(Runner.run_sync(agent, question, session=session).final_output)

@@ -14,7 +14,8 @@ def weather(city: str) -> str:
 model.streaming = True
 if sys.argv[1] == "chat":
     model.use_responses_api = False
-agent, messages = create_agent(model, [weather], system_prompt="Be brief."), []
+agent = create_agent(model, [weather], system_prompt="Be brief.")
+messages = []
 for question in sys.argv[2:]:
     messages = agent.invoke({"messages": [*messages, ("user", question)]})["messages"]
     print(messages[-1].text)

@@ -13,7 +13,8 @@ def weather(city: str) -> str:
 
 
 chosen = OpenAIChatModel("local", provider=provider) if sys.argv[1] == "chat" else model
-agent, messages = Agent(chosen, instructions="Be brief.", tools=[weather]), []
+agent = Agent(chosen, instructions="Be brief.", tools=[weather])
+messages = []
 for question in sys.argv[2:]:
     result = agent.run_sync(question, message_history=messages)
     messages = result.all_messages()

@@ -37,7 +37,9 @@ class GatewayTour:
         """`key` is an access token in the host's file `tokens`."""
         self.replies: dict[str, list] = defaultdict(list)
         self.ids = {"model": MODEL}
-        self.host, self.endpoint, self.program = host, endpoint, host.build.programs / "kvkeep-gateway"
+        self.host = host
+        self.endpoint = endpoint
+        self.program = host.build.programs / "kvkeep-gateway"
         self.engine = host.enter_context(ScriptedEngine())
         self.start("")
         self.stateless()
@@ -55,7 +57,8 @@ class GatewayTour:
 
     def start(self, prefix: str, *flags: str) -> None:
         """Continues with another gateway, whose titles begin with `prefix`."""
-        self.address, self.prefix = f"{own_host()}:8100", prefix
+        self.address = f"{own_host()}:8100"
+        self.prefix = prefix
         places = [f"--listen={self.address}", f"--engine={self.engine.url}", f"--endpoint={self.endpoint}"]
         self.host.start(self.program, *places, *flags, ready="is ready")
 

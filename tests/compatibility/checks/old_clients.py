@@ -95,7 +95,8 @@ class Recorder:
     """Takes the place of a server's Unix socket, and notes the frames that it passes on."""
 
     def __init__(self, path: Path, envelope: type):
-        self.server, self.envelope = path.rename(path.with_name("real.sock")), envelope
+        self.server = path.rename(path.with_name("real.sock"))
+        self.envelope = envelope
         self.frames: list[dict] = []
         self.regions: list[int] = []
         self.listener = socket.create_server(str(path), family=socket.AF_UNIX)
@@ -103,7 +104,8 @@ class Recorder:
 
     def accept(self) -> None:
         for connection in range(sys.maxsize):
-            client, server = self.listener.accept()[0], connect(self.server)
+            client = self.listener.accept()[0]
+            server = connect(self.server)
             is_grpc = client.recv(4, socket.MSG_PEEK) == b"PRI "
             for ends in ((client, server, "request"), (server, client, "reply")):
                 threading.Thread(target=self.pass_on, args=(*ends, connection, is_grpc), daemon=True).start()
@@ -180,13 +182,15 @@ def answers(reply: dict) -> tuple[object, object]:
 
 
 def replayed(host: Host, address: str, release: Path) -> list[str]:
-    frames, classes = [json.loads(line) for line in read_baseline(release / "frames.txt")], messages(release)
+    frames = [json.loads(line) for line in read_baseline(release / "frames.txt")]
+    classes = messages(release)
     replay = Replay(register(address, classes, frames[0]["request"]["hello"]))
     streams = {number: host.enter_context(connect(host.socket("a"))) for number in {f["connection"] for f in frames}}
     regions: list[int] = []
     early: dict[tuple[object, object], tuple[dict, bytes]] = {}
     for frame in frames:
-        stream, payload = streams[frame["connection"]], unpacked(frame["payload"])
+        stream = streams[frame["connection"]]
+        payload = unpacked(frame["payload"])
         memory = [unpacked(text) for text in frame.get("regions", [])]
         if "request" in frame:
             files = [shared_memory(host, len(data)) for data in memory[len(regions) :]]

@@ -107,9 +107,11 @@ def record(build: Build, release: Path) -> None:
 
 
 def breaks(build: Build, release: Path) -> list[str]:
-    lines, today = read_baseline(release / "outputs.txt"), observed(build)
+    lines = read_baseline(release / "outputs.txt")
+    today = observed(build)
     paths = {(title, fact.rpartition(" ")[0]) for title, fact in today}
-    found, title = [], ""
+    found = []
+    title = ""
     for line in lines:
         fact = line.strip()
         path, _, kind = fact.rpartition(" ")

@@ -34,7 +34,8 @@ Kind = griffe.ParameterKind
 
 
 def signature(function: griffe.Function) -> str:
-    words, kinds = [], [parameter.kind for parameter in function.parameters]
+    words = []
+    kinds = [parameter.kind for parameter in function.parameters]
     for at, parameter in enumerate(function.parameters):
         if parameter.kind is Kind.keyword_only and not {Kind.keyword_only, Kind.var_positional} & set(kinds[:at]):
             words.append("*")
@@ -97,7 +98,8 @@ def package_outline(build: Build) -> list[str]:
         member = package["_native"].members.get(name) or package.members.get(name)
         if member is not None and (not name.startswith("_") or name == "__version__") and not member.is_module:
             body += outline(name, member)
-    connectors, inner = package["connectors"], []
+    connectors = package["connectors"]
+    inner = []
     present = {module.path.removeprefix("kvkeep.connectors.") for module in modules(connectors)}
     for module in sorted(OFFERED.keys() & present):
         offered = {name: scope for name, scope in OFFERED[module].items() if name in connectors[module].members}

@@ -22,7 +22,8 @@ if __name__ == "__main__":
         sys.exit(
             f"usage: ops/dev/run --script tests/compatibility/checks/record.py VERSION CHECKOUT [{' | '.join(CHECKS)} ...]"
         )
-    build, release = Build(Path(sys.argv[2]).resolve()), RELEASES / sys.argv[1]
+    build = Build(Path(sys.argv[2]).resolve())
+    release = RELEASES / sys.argv[1]
     release.mkdir(parents=True, exist_ok=True)
     for name in sys.argv[3:] or CHECKS:
         CHECKS[name].record(build, release)

@@ -131,7 +131,8 @@ class Writer:
     def enum(self, path: str, inner: dict, is_closed: bool) -> Iterator[Use]:
         patterns = []
         for variant in map(self.item, inner["variants"]):
-            name, shape = f"{path}::{variant['name']}", variant["inner"]["variant"]["kind"]
+            name = f"{path}::{variant['name']}"
+            shape = variant["inner"]["variant"]["kind"]
             patterns.append(f"E::{variant['name']}" + ("" if shape == "plain" else " { .. }"))
             if shape != "plain" and "non_exhaustive" not in variant["attrs"]:
                 yield name, [self.builder(name, inner["generics"], self.fields(shape)[0])]
@@ -174,10 +175,12 @@ class Writer:
 
     def trait(self, path: str, inner: dict) -> Iterator[Use]:
         methods = [(member["name"], member["inner"]["function"]) for member in map(self.item, inner["items"])]
-        self.self_type, required = "Self", []
+        self.self_type = "Self"
+        required = []
         for name, method in methods:
             if not method["has_body"]:
-                sig, prefix = method["sig"], "unsafe " * method["header"]["is_unsafe"]
+                sig = method["sig"]
+                prefix = "unsafe " * method["header"]["is_unsafe"]
                 inputs = ", ".join(f"{'self' if a == 'self' else '_'}: {self.type(t)}" for a, t in sig["inputs"])
                 parameters, where = self.generics([method["generics"]])
                 output = self.type(sig["output"]) if sig["output"] else "()"
@@ -190,10 +193,15 @@ class Writer:
             yield f"{path}::{name}", self.call(f"<Own as {path}>::{name}", method, own=f"Own: {path}")
 
     def call(self, target: str, function: dict, outer: dict | None = None, own: str = "") -> list[str]:
-        sig, header, generics = function["sig"], function["header"], [outer, function["generics"]]
-        inputs, more = [self.type(type_) for _, type_ in sig["inputs"]], [own] if own else []
+        sig = function["sig"]
+        header = function["header"]
+        generics = [outer, function["generics"]]
+        inputs = [self.type(type_) for _, type_ in sig["inputs"]]
+        more = [own] if own else []
         if inputs and sig["inputs"][0][0] == "self" and inputs[0].startswith("&") and not inputs[0].startswith("&'"):
-            inputs[0], self.elided, more = f"&'s {inputs[0][1:]}", "'s", ["'s", *more]
+            inputs[0] = f"&'s {inputs[0][1:]}"
+            self.elided = "'s"
+            more = ["'s", *more]
         output = self.type(sig["output"]) if sig["output"] else "()"
         self.elided = ""
         named = [p["name"] for p in function["generics"]["params"] if self.is_explicit(p) and p["name"][0] != "'"]
@@ -217,10 +225,12 @@ class Writer:
 
     def generics(self, all_generics: list, more: list[str] | None = None) -> tuple[str, str]:
         """Returns the list of parameters and the `where` clause."""
-        parameters, where = list(more or []), []
+        parameters = list(more or [])
+        where = []
         for generics in filter(None, all_generics):
             for parameter in filter(self.is_explicit, generics["params"]):
-                name, (kind, inner) = parameter["name"], only(parameter["kind"])
+                name = parameter["name"]
+                (kind, inner) = only(parameter["kind"])
                 if kind == "const":
                     parameters.append(f"const {name}: {self.type(inner['type'])}")
                 else:

@@ -40,5 +40,6 @@ class Host(ExitStack):
 
     def engine(self, job: str, node: str) -> None:
         """Runs a job of engine.py with the Python package of the build. The engine stays connected afterwards."""
-        script, endpoint = Path(__file__).with_name("engine.py"), f"unix:{self.socket(node)}"
+        script = Path(__file__).with_name("engine.py")
+        endpoint = f"unix:{self.socket(node)}"
         self.start(sys.executable, "-B", script, job, endpoint, ready="done\n", PYTHONPATH=self.build.package)

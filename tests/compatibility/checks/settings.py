@@ -27,12 +27,14 @@ def refusal(build: Build, line: str) -> str:
 
 
 def record(build: Build, release: Path) -> None:
-    lines, section = [], ""
+    lines = []
+    section = ""
     for line in run(build.programs / "kvkeepd", "config", "sample").stdout.splitlines():
         if line.startswith("["):
             section = line.strip("[]") + "."
         elif found := re.fullmatch(r"#(\w+) = (.*)", line):
-            name, value = section + found[1], found[2]
+            name = section + found[1]
+            value = found[2]
             said = refusal(build, f'{name} = "{UNKNOWN}"') if value.startswith('"') else ""
             choices = re.findall(r"`([\w-]+)`", said.partition("expected")[2]) if "unknown variant" in said else []
             lines += [f"{name} = {choice}" for choice in dict.fromkeys([value, *(f'"{word}"' for word in choices)])]

@@ -142,7 +142,8 @@ class Tour:
         (archive := self.folder / "archive").mkdir()
         common = ["--config=kvkeep.toml", f"--archive={archive}", f"--key-file={self.secret('key')}"]
         common += [f"--node-secret={self.secret('secret')}"]
-        first, metrics = free_address(), free_address()
+        first = free_address()
+        metrics = free_address()
         self.host.node("a", *common, f"--nodes-listen={first}", f"--metrics-listen={metrics}", "--plan=plan.json")
         self.host.node("b", *common, f"--nodes-listen={free_address()}", f"--join={first}", "--node-name=b")
         self.host.engine("sessions", "a")

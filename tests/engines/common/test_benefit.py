@@ -39,7 +39,8 @@ def ask_sglang(bench):
 
 
 def ask_transformers(bench, tokens=530, **options):
-    model, ids = model_of(), prompt(1, tokens)
+    model = model_of()
+    ids = prompt(1, tokens)
     with PrefixStore(model, bench.server.endpoint, liveness_timeout="5s", **options) as store:
         cache, cached = store.restore(ids)
         assert store.save(ids, run(model, ids[:, cached:], cache)[1]) == tokens // 64 * 64
@@ -80,7 +81,8 @@ def test_a_store_that_has_measured_nothing_names_its_option_and_its_saves_do_not
 
 
 def test_the_comparison_before_a_save_is_no_load(bench):
-    model, ids = model_of(), prompt(1, 130)
+    model = model_of()
+    ids = prompt(1, 130)
     cache = run(model, ids, None)[1]
     # Without a model there is no probe, so the second save fetches a stored block to compare it.
     with PrefixStore(

@@ -41,7 +41,8 @@ def test_pages_that_mix_values_and_scales_are_left_out():
     caches = {"plain": torch.ones(4, 8, dtype=torch.bfloat16)}
     caches |= {name: torch.full((4, 8), 0x38, dtype=torch.uint8) for name in ("index", "packed", "fp8")}
     layers = {name: SimpleNamespace(get_attn_backend=None, kv_cache=cache) for name, cache in caches.items()}
-    layers["packed"].kv_cache_dtype, layers["fp8"].kv_cache_dtype = "fp8_ds_mla", "fp8"
+    layers["packed"].kv_cache_dtype = "fp8_ds_mla"
+    layers["fp8"].kv_cache_dtype = "fp8"
     config = SimpleNamespace(compilation_config=SimpleNamespace(static_forward_context=layers))
     placed = SimpleNamespace(kv_cache_groups=[SimpleNamespace(layer_names=list(caches))], num_blocks=4)
     placed.kv_cache_tensors = [SimpleNamespace(layers=[n], block_stride=each[0].nbytes) for n, each in caches.items()]
@@ -56,7 +57,8 @@ def test_a_note_of_release_0_3_matches_the_same_values():
 
 
 def test_exchanged_ranks_differ():
-    one, other = cache(1), cache(2)
+    one = cache(1)
+    other = cache(2)
     assert (Sketch.of(one, 0) + Sketch.of(other, 1)).distance(Sketch.of(other, 0) + Sketch.of(one, 1)) > 0.25
 
 

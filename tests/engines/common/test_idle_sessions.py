@@ -40,7 +40,8 @@ def forget_everything(server, sessions):
 
 def test_vllm_loads_the_blocks_of_an_idle_session(server, tmp_path):
     engine = Engine("small", connector(server.endpoint, durability="durable"), log=tmp_path / "engine.log")
-    question, stored = prompt(71, 600), (600 + 20 - 1) // BLOCK
+    question = prompt(71, 600)
+    stored = (600 + 20 - 1) // BLOCK
     try:
         engine.start().warm_up()
         answer = engine.generate(question, 20, kv_transfer_params=TURN)["tokens"]

@@ -109,7 +109,8 @@ def test_lmcaches_tasks_end_as_misses(server, monkeypatch, caplog, what):
     importlib.import_module("kvkeep.connectors.lmcache")
     monkeypatch.setattr(guard.LMCACHE_ADAPTER.log, "handle", caplog.handler.handle)
     change("lmcache", what, monkeypatch)
-    adapter, keys = chunks.create_l2_adapter(chunks.plugin(server.endpoint)), chunks.object_keys(2)
+    adapter = chunks.create_l2_adapter(chunks.plugin(server.endpoint))
+    keys = chunks.object_keys(2)
     objects = [chunks.memory(1), chunks.memory(2)]
     assert not chunks.store(adapter, keys, objects).is_successful()
     assert chunks.lookup(adapter, keys) == chunks.load(adapter, keys, objects) == [False, False]
@@ -122,7 +123,8 @@ def test_a_program_for_transformers_computes_its_prompt(server, monkeypatch, cap
     from kvkeep.connectors.transformers import SessionNotSaved
     from transformers import AutoModelForCausalLM
 
-    model, ids = AutoModelForCausalLM.from_pretrained(MODELS / "small"), torch.tensor([prompt(1, LENGTH)])
+    model = AutoModelForCausalLM.from_pretrained(MODELS / "small")
+    ids = torch.tensor([prompt(1, LENGTH)])
     with monkeypatch.context() as patch:
         change("transformers", what := "-transformers.cache_utils:DynamicLayer", patch)
         store = importlib.import_module("kvkeep.connectors.transformers").PrefixStore(model, server.endpoint)

@@ -14,7 +14,9 @@ from kvkeep.connectors.lmcache.tags import PRIVATE, Contents, ModelTag, SaltTag
 from quick_engine import QuickEngine
 
 HIT = 512
-WEIGHTS, CONFIGURATION, OTHER = "a" * 32, "b" * 32, "c" * 32
+WEIGHTS = "a" * 32
+CONFIGURATION = "b" * 32
+OTHER = "c" * 32
 
 
 @pytest.fixture
@@ -56,7 +58,8 @@ def test_l1_keeps_configurations_and_resets_apart(bench):
     )
 
     def engine(name, **settings):
-        log, transfer = bench.folder / f"{name}.log", with_lmcache.transfer([port])
+        log = bench.folder / f"{name}.log"
+        transfer = with_lmcache.transfer([port])
         return QuickEngine(log, transfer, before=with_lmcache.prepare, environment=with_lmcache.ENVIRONMENT, **settings)
 
     try:
@@ -107,7 +110,8 @@ def status_of(adapter):
 
 
 def test_each_identity_has_objects_of_its_own(made):  # noqa: F811
-    adapter, plain = made(weights_id=None, namespace="identities"), object_keys(1)
+    adapter = made(weights_id=None, namespace="identities")
+    plain = object_keys(1)
     ways = [{}, {"configuration": OTHER}, {"weights": OTHER}, {"suffix": b"adapter1"}, {"weights": PRIVATE}]
     ways += [{"salt": "alice"}, {"salt": "a" * 128}, {"salt": "a" * 127 + "b"}, {"salt": "a/b"}]
     for n, way in enumerate(ways):
@@ -122,7 +126,8 @@ def test_each_identity_has_objects_of_its_own(made):  # noqa: F811
 
 
 def test_a_client_cannot_name_an_identity_in_its_salt(made):  # noqa: F811
-    adapter, keys = made(), object_keys(1, cache_salt="alice")
+    adapter = made()
+    keys = object_keys(1, cache_salt="alice")
     stored(adapter, keys, [memory(1)])
     assert lookup(adapter, object_keys(1, like=keys, cache_salt=str(SaltTag.of(WEIGHTS, b"", "alice")))) == [False]
 
@@ -130,7 +135,9 @@ def test_a_client_cannot_name_an_identity_in_its_salt(made):  # noqa: F811
 def test_replaced_files_end_the_sharing_until_a_restart(made, tmp_path, warnings):  # noqa: F811
     model = variants.copy_of_small(tmp_path / "model")
     options = {"weights_id": None, "model_path": str(model), "namespace": "replaced"}
-    running, keys, later = made(**options), object_keys(1), object_keys(1)
+    running = made(**options)
+    keys = object_keys(1)
+    later = object_keys(1)
     stored(running, keys, [memory(1)])
     eventually(made(**options), keys)
     variants.change_rows(model, [100, 101, 102])
@@ -138,14 +145,16 @@ def test_replaced_files_end_the_sharing_until_a_restart(made, tmp_path, warnings
     # The engine that stores this can have either weights.
     stored(running, later, [memory(2)])
     assert lookup(running, later) == [True] and warnings.text.count("have changed") == 1
-    restarted, own = made(**options), object_keys(1)
+    restarted = made(**options)
+    own = object_keys(1)
     stored(restarted, own, [memory(3)])
     assert lookup(restarted, keys + later + own) == [False, False, True]
 
 
 @pytest.mark.parametrize(("tolerance", "mismatches"), [(None, 1), (5.0, 0)])
 def test_one_differing_layer_ends_loads_and_stores(made, warnings, tolerance, mismatches):  # noqa: F811
-    keys, other = object_keys(1), values(1)
+    keys = object_keys(1)
+    other = values(1)
     stored(made(), keys, [values(1)])
     adapter = made(tolerance=tolerance)
     other.tensor[0, 3].neg_()
@@ -156,7 +165,9 @@ def test_one_differing_layer_ends_loads_and_stores(made, warnings, tolerance, mi
 
 
 def test_rounding_gaps_and_opaque_objects_raise_no_alarm(made):  # noqa: F811
-    keys, rounded, with_gap = object_keys(1), values(1), values(1)
+    keys = object_keys(1)
+    rounded = values(1)
+    with_gap = values(1)
     rounded.tensor.mul_(1.01)
     with_gap.tensor[:, :, :128].zero_()
     adapter = made()
@@ -171,7 +182,8 @@ def test_rounding_gaps_and_opaque_objects_raise_no_alarm(made):  # noqa: F811
 
 def test_the_namespaces_of_former_engines_are_not_kept_open(made, monkeypatch):  # noqa: F811
     monkeypatch.setattr("kvkeep.connectors.lmcache.spaces.MAX_SPACES", 2)
-    adapter, plain = made(weights_id=None, namespace="many"), object_keys(1)
+    adapter = made(weights_id=None, namespace="many")
+    plain = object_keys(1)
     for n in range(4):
         stored(adapter, tagged(plain, weights=str(n) * 32), [memory(n)])
     assert len(adapter.report_status()["namespaces"]) == 2

@@ -30,7 +30,8 @@ def test_the_start_names_the_cache_and_errors_within_a_stream_are_recognized(tmp
         # The tokenizer accepts this length, whereas the scheduler needs a further page.
         texts = {"user": rooms(19), "assistant": "Good."}
         history = [{"role": role, "content": text} for role, text in [*texts.items(), ("user", "Hello")]]
-        client, request = gateway.client(), {"input": history, "max_output_tokens": 2, "stream": True}
+        client = gateway.client()
+        request = {"input": history, "max_output_tokens": 2, "stream": True}
         alone = client.with_options(base_url=f"http://127.0.0.1:{port}/v1")
         accepted = alone.chat.completions.create(model="default", messages=history, max_tokens=2, stream=True)
         with pytest.raises(openai.APIError, match="KV memory budget"):

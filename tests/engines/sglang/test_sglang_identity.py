@@ -104,7 +104,8 @@ def test_weights_that_change_without_a_request_are_noticed_at_the_flush(bench):
 
 @pytest.mark.parametrize("was_attached", [False, True], ids=["first", "again"])
 def test_a_backend_that_is_attached_after_new_weights_loads_no_old_pages(bench, was_attached):
-    old, model = with_sglang.store(bench), with_sglang.other_model(bench)
+    old = with_sglang.store(bench)
+    model = with_sglang.other_model(bench)
     with QuickSGLang(bench.folder / "engine.log") as running:
         if was_attached:
             running.call(in_sglang.attach, bench.server.endpoint)
@@ -120,7 +121,8 @@ def test_an_adapter_keeps_its_pages_across_the_upgrade_until_it_is_retrained(ben
     path = write_adapter(bench.folder / "adapter", 1)
     lora = LORA | {"lora_paths": [f"a={path}"]}
     with engine(bench, package=released_package(bench.shared), **lora) as released:
-        base, first = released.call(ask)[1], released.call(ask, adapter="a")[1]
+        base = released.call(ask)[1]
+        first = released.call(ask, adapter="a")[1]
     with engine(bench, **lora) as upgraded:
         assert upgraded.call(ask, adapter="a") == (HIT, first)
     write_adapter(path, 2)
@@ -178,7 +180,8 @@ def fill_with_values(pool, seed):
 def test_context_parallel_ranks_have_hits(server, request, monkeypatch, mla, dp_attention):  # noqa: F811
     """Four processes, two of them in each context-parallel rank, as `_generate_storage_config` describes them."""
     monkeypatch.setattr(get_flags().dp, "enabled", dp_attention)
-    keys, ranks = page_keys(4), []
+    keys = page_keys(4)
+    ranks = []
     for process in range(4):
         pool = (mla_pool if mla else mha_pool)("page_first")
         fill_with_values(pool, (process // 2 if dp_attention else 0) if mla else process)
@@ -200,7 +203,9 @@ def test_context_parallel_ranks_have_hits(server, request, monkeypatch, mla, dp_
 
 
 def test_bytes_are_stored_under_the_type_that_sglang_has_chosen(made, arguments):  # noqa: F811
-    pool, side, keys = mla_pool("page_first"), mla_pool("page_first", layers=1), page_keys(4)
+    pool = mla_pool("page_first")
+    side = mla_pool("page_first", layers=1)
+    keys = page_keys(4)
     side.dtype = torch.uint8
 
     def start(chosen):
@@ -224,7 +229,8 @@ def test_deepseek_v4_has_hits_with_the_default_settings(server, request, argumen
     """The model's own pool has no memory. All pages are in side pools of bytes, which the first rank stores."""
     arguments()
     get_context().override("test", kv_cache_dtype="fp8_e4m3")
-    keys, names = page_keys(4), (PoolName.SWA, PoolName.DEEPSEEK_V4_C4, PoolName.DEEPSEEK_V4_C128)
+    keys = page_keys(4)
+    names = (PoolName.SWA, PoolName.DEEPSEEK_V4_C4, PoolName.DEEPSEEK_V4_C128)
 
     def start(rank):
         anchor = LogicalHostPool(16 * 256, 256, layout)
@@ -244,7 +250,8 @@ def test_deepseek_v4_has_hits_with_the_default_settings(server, request, argumen
     def transfers(sides, pages):
         return [PoolTransfer(name=name, host_indices=indices(side, pages), keys=keys) for name, side in sides.items()]
 
-    (writer, written), (reader, read) = start(0), start(1)
+    (writer, written) = start(0)
+    (reader, read) = start(1)
     for seed, side in enumerate(written.values()):
         fill(side, seed)
     done = {name: [True] * 4 for name in names}
@@ -255,7 +262,9 @@ def test_deepseek_v4_has_hits_with_the_default_settings(server, request, argumen
 
 
 def test_a_retrained_draft_model_loses_only_its_own_pages(made, arguments, tmp_path):  # noqa: F811
-    pool, draft, keys = mha_pool("page_first"), mha_pool("page_first", layers=1), page_keys(2)
+    pool = mha_pool("page_first")
+    draft = mha_pool("page_first", layers=1)
+    keys = page_keys(2)
     model = variants.copy_of_small(tmp_path / "draft")
     transfer = [PoolTransfer(name=PoolName.DRAFT, host_indices=indices(draft, [1, 2]), keys=keys)]
 
@@ -277,7 +286,9 @@ def test_a_retrained_draft_model_loses_only_its_own_pages(made, arguments, tmp_p
 @pytest.mark.parametrize("layout", ["page_first", "page_first_direct", "layer_first"])
 @pytest.mark.parametrize(("tolerance", "mismatches"), [(None, 1), (5.0, 0)])
 def test_one_differing_layer_ends_loads_and_saves(made, caplog, layout, tolerance, mismatches):  # noqa: F811
-    pool, keys, later = mha_pool(layout, layers=16, pages=16), page_keys(4), page_keys(4)
+    pool = mha_pool(layout, layers=16, pages=16)
+    keys = page_keys(4)
+    later = page_keys(4)
     fill_with_values(pool, 1)
     assert all(made(pool).batch_set_v1(keys, indices(pool, range(4))))
     store = made(pool, tolerance=tolerance)
@@ -289,7 +300,9 @@ def test_one_differing_layer_ends_loads_and_saves(made, caplog, layout, toleranc
 
 
 def test_comparisons_are_rare_and_leave_out_side_pools(made):  # noqa: F811
-    pool, side, keys = mha_pool("page_first"), mha_pool("page_first", layers=1), page_keys(2)
+    pool = mha_pool("page_first")
+    side = mha_pool("page_first", layers=1)
+    keys = page_keys(2)
     store = made(pool)
     store.register_mem_host_pool_v2(side, PoolName.SWA)
     assert store.wait_ready(30)
@@ -310,7 +323,8 @@ def test_a_wrong_tolerance_is_refused(server):  # noqa: F811
 def test_a_forked_child_has_its_own_salts_and_request_ids(monkeypatch):
     # A `Call` does not reveal its id.
     monkeypatch.setattr("kvkeep.Call", lambda request_id, **_: request_id)
-    sharing, calls = Sharing("secret"), Calls(None)
+    sharing = Sharing("secret")
+    calls = Calls(None)
     reader, writer = os.pipe()
 
     def next_ones():
@@ -323,6 +337,7 @@ def test_a_forked_child_has_its_own_salts_and_request_ids(monkeypatch):
         finally:
             os._exit(0)
     os.close(writer)
-    theirs, ours = os.read(reader, 100), next_ones()
+    theirs = os.read(reader, 100)
+    ours = next_ones()
     os.waitpid(child, 0)
     assert len(theirs) == 24 and theirs[:8] != ours[:8] and theirs[8:] != ours[8:]

@@ -25,9 +25,12 @@ class Deployment(contextlib.ExitStack):
 
     def __init__(self, folder):
         super().__init__()
-        self._folder, self._port, self._engine = folder, free_port(), self.enter_context(contextlib.ExitStack())
+        self._folder = folder
+        self._port = free_port()
+        self._engine = self.enter_context(contextlib.ExitStack())
         self.server = self.enter_context(Server(dram="1GiB", nvme="2GiB"))
-        self.engine_url, self.database = f"http://127.0.0.1:{self._port}", Sqlite(Path(folder))
+        self.engine_url = f"http://127.0.0.1:{self._port}"
+        self.database = Sqlite(Path(folder))
         self.gateway = self.enter_context(Gateway(self.engine_url, self.server.endpoint, *self.database.flags))
         self.client = self.gateway.client()
 
@@ -37,7 +40,8 @@ class Deployment(contextlib.ExitStack):
         self.server.lose_memory()
         self.server.start()
         self.gateway.restart()
-        services, model = self._engine.enter_context(Services(self._folder)), download()
+        services = self._engine.enter_context(Services(self._folder))
+        model = download()
         sizes = ["--max-model-len", context, "--kv-cache-memory-bytes", 1 << 30, "--block-size", 128]
         own = ["--endpoint", self.server.endpoint, "--durable", "--tokenizer", model, "--served-model-name", "smol"]
         services.engine(model, *own, *sizes, *flags, port=self._port)

@@ -26,7 +26,8 @@ SETTINGS = {"before": schedule_asynchronously, "distributed_executor_backend": "
 
 def serve(llm, seeds):
     """Returns the cached tokens and the seconds of each prompt, and the connector's seconds for such a prompt."""
-    engine, found = llm.llm_engine, []
+    engine = llm.llm_engine
+    found = []
     assert engine.vllm_config.scheduler_config.async_scheduling
     engine.add_request("decoding", {"prompt_token_ids": prompt(0, 8)}, params(2000))
     for seed in seeds:

@@ -50,7 +50,8 @@ class AbsentKernels:
 def prepare(wheel: Path, bytecode: Path, environment: dict[str, str]) -> None:
     os.environ.update(environment, VLLM_LOGGING_LEVEL="ERROR", OMP_NUM_THREADS="1")
     sys.path.insert(0, str(wheel))
-    sys.dont_write_bytecode, sys.pycache_prefix = False, str(bytecode)
+    sys.dont_write_bytecode = False
+    sys.pycache_prefix = str(bytecode)
     import torch
     import triton.backends
 
@@ -64,11 +65,13 @@ def prepare(wheel: Path, bytecode: Path, environment: dict[str, str]) -> None:
 
     torch.ops._C = torch.ops._flashkda_C = MagicMock()
     torch.library.register_fake = lambda *_, **__: lambda function: function
-    vllm.platforms._current_platform, import_utils.has_deep_gemm = NonNvmlCudaPlatform(), lambda: True
+    vllm.platforms._current_platform = NonNvmlCudaPlatform()
+    import_utils.has_deep_gemm = lambda: True
     from vllm.model_executor.models import deepseek_v2, registry  # noqa: F401 (it needs the real classes of streams)
     from vllm.v1.worker import workspace
 
-    registry._run_in_subprocess, workspace._manager = lambda function: function(), MagicMock()
+    registry._run_in_subprocess = lambda function: function()
+    workspace._manager = MagicMock()
     for architecture, path in LANGUAGE_MODELS.items():
         registry.ModelRegistry.register_model(architecture, path)
     torch.cuda.Stream = torch.cuda.Event = torch.cuda.current_stream = MagicMock
@@ -115,7 +118,8 @@ def declare(folder: Path, ranks: int, cache_dtype: str) -> Declared:
         size = ranks if name in ("WORLD", "TP", "EP", "ETP") else 1
         group = MagicMock(world_size=size, rank=0, rank_in_group=0)
         group.device_communicator.ca_comm = None
-        group.device_group.size.return_value, group.device_group.rank.return_value = size, 0
+        group.device_group.size.return_value = size
+        group.device_group.rank.return_value = 0
         setattr(parallel_state, f"_{name}", group)
     with (
         set_current_vllm_config(config),
@@ -125,7 +129,8 @@ def declare(folder: Path, ranks: int, cache_dtype: str) -> Declared:
         with torch.device("meta"), WithoutMemory():
             model = initialize_model(config)
         current_platform.update_block_size_for_backend(config)
-        layers, cache = pickle.dumps(get_kv_cache_layer_configs(config)), config.cache_config
+        layers = pickle.dumps(get_kv_cache_layer_configs(config))
+        cache = config.cache_config
     # Some experts exist only in FP4, with two weights in a byte.
     weights = (each for name, each in model.named_parameters() if "scale" not in name)
     parameters = sum(each.numel() * (2 if each.dtype == torch.uint8 else 1) for each in weights)

@@ -61,7 +61,8 @@ _SECONDS = 300
 @functools.cache
 def _fork_server(release):
     """Returns the process that has imported this release."""
-    server, folder = forkserver.ForkServer(), str(vllm_on_cpu.folder_of(release))
+    server = forkserver.ForkServer()
+    folder = str(vllm_on_cpu.folder_of(release))
     server.set_forkserver_preload(_IMPORTED)
     variables = ENVIRONMENT | vllm_on_cpu.variables_of(release)
     variables["PYTHONPATH"] = os.pathsep.join([folder, os.environ.get("PYTHONPATH", "")])

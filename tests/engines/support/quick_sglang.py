@@ -52,7 +52,8 @@ SETTINGS = {
     "hicache_write_policy": "write_through",
     "hicache_storage_prefetch_policy": "wait_complete",
 }
-LENGTH, NEW_TOKENS = 530, 12
+LENGTH = 530
+NEW_TOKENS = 12
 _SECONDS = 300
 
 
@@ -77,7 +78,8 @@ class QuickSGLang:
     def __init__(self, log, endpoint=None, *, options=None, before=None, package=None, **settings):
         """`options`: those of the backend. `before`: a function that runs before SGLang starts. `package`: a folder
         that comes first in `sys.path`."""
-        self.log, self._ranks = Path(log), []
+        self.log = Path(log)
+        self._ranks = []
         if endpoint is not None:
             settings["hicache_storage_backend"] = "dynamic"
             settings["hicache_storage_backend_extra_config"] = extra_config(endpoint, **options or {})
@@ -199,7 +201,8 @@ def _all_ranks(scheduler, is_true):
 
 def _step(scheduler):
     plan = scheduler.get_next_batch_to_run(running_batch=scheduler.running_batch, last_batch=scheduler.last_batch)
-    scheduler.running_batch, batch = plan.running_batch, plan.batch_to_run
+    scheduler.running_batch = plan.running_batch
+    batch = plan.batch_to_run
     if batch:
         scheduler.process_batch_result(batch, scheduler.run_batch(batch))
     else:
@@ -269,7 +272,8 @@ def _start(before, settings, rank, meeting):
         before()
     # Otherwise torch would listen on all addresses.
     os.environ["SGLANG_DISTRIBUTED_INIT_METHOD_OVERRIDE"] = f"file://{meeting}/store"
-    arguments, ports = ServerArgs(**settings), Path(meeting) / "ports"
+    arguments = ServerArgs(**settings)
+    ports = Path(meeting) / "ports"
     arguments.resolve_once()
     arguments.check_server_args()
     publish(arguments, role="scheduler", ranks=SpawnRanks(world_rank=rank, dp_rank=None, gpu_id=0))

@@ -6,8 +6,10 @@ from typing import Any
 
 def families(random: Random) -> dict[str, tuple[str, dict[str, Any]]]:
     """Returns vLLM's architecture for each `model_type`, and the fields that differ from its defaults."""
-    pick, count = lambda *values: random.choice(values), random.choice((4, 6))
-    period, window = pick(2, count), pick(128, 512, 1000)
+    pick = lambda *values: random.choice(values)
+    count = random.choice((4, 6))
+    period = pick(2, count)
+    window = pick(128, 512, 1000)
 
     def layers(other: object, full: object = "full_attention") -> list[object]:
         return [other if (index + 1) % period else full for index in range(count)]

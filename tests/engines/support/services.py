@@ -23,7 +23,8 @@ class Services:
     """Python programs, which are killed at the end of a `with` block."""
 
     def __init__(self, folder):
-        self._folder, self._started = folder, []
+        self._folder = folder
+        self._started = []
 
     def start(self, arguments, health=None, path=None, **variables):
         """`health`: port and path that answer when it is ready. `path`: a further folder with packages."""

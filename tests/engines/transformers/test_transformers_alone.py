@@ -26,7 +26,8 @@ pytestmark = pytest.mark.filterwarnings("ignore")
 
 @pytest.fixture(scope="module")
 def server(folder):
-    threads, verbosity = torch.get_num_threads(), transformers.logging.get_verbosity()
+    threads = torch.get_num_threads()
+    verbosity = transformers.logging.get_verbosity()
     torch.set_num_threads(1)
     transformers.logging.set_verbosity_error()
     server = Server(folder / "kvkeep", dram="256MiB", nvme="off").start()
@@ -51,7 +52,8 @@ def test_a_model_that_cannot_be_served_is_refused_before_its_first_request(serve
 @pytest.mark.parametrize("kind", models.SUPPORTED)
 @torch.no_grad()
 def test_one_wrong_token_in_a_cache_changes_the_outcome(server, kind):
-    alone, ids = engine.pair(kind)[1], list(models.TEXT[:30])
+    alone = engine.pair(kind)[1]
+    ids = list(models.TEXT[:30])
     call = engine.Call("generate", [ids], {"input_ids": torch.tensor([ids])}, {})
     outcomes = [alone.run(call, alone.cache_of(held, 0)) for held in (ids[:16], [*ids[:15], ids[0]])]
     assert [outcome.agrees_with(alone.run(call)) for outcome in outcomes] == [True, False]
@@ -62,7 +64,8 @@ def test_random_sequences_are_never_wrong_and_never_worse(server, monkeypatch, c
     monkeypatch.setattr("kvkeep.connectors.transformers.prefix_store.STAGING_BYTES", 16 << 10)
     monkeypatch.setattr(transformers.PreTrainedConfig, "_get_generation_parameters", lambda _: {})
     caplog.set_level("ERROR", "kvkeep")
-    counts, drawn = Counter(), seeds(80)
+    counts = Counter()
+    drawn = seeds(80)
     for seed in drawn:
         if seed % 250 == 0:
             # The rules allow for no eviction.

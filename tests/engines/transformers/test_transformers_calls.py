@@ -11,7 +11,8 @@ from harness import Server
 from kvkeep.connectors.transformers import PrefixStore, Unsupported
 from transformers_alone import engine, models
 
-IDS, HIT = list(models.TEXT[10:45]) + list(models.TEXT[10:15]), 32
+IDS = list(models.TEXT[10:45]) + list(models.TEXT[10:15])
+HIT = 32
 PROMPT = torch.tensor([IDS])
 PATIENT = {"block_tokens": 8, "deadline": 120, "liveness_timeout": 120}
 
@@ -44,7 +45,8 @@ def stored(server, request):
 def spared(kept, cache, kind="generate", ids=IDS, **options):
     """Checks the outcome against the call without a cache, and returns how many tokens the cache has spared."""
     call = engine.Call(kind, [ids], {"input_ids": torch.tensor([ids])}, options)
-    got, cold = kept.run(call, cache), kept.run(call)
+    got = kept.run(call, cache)
+    cold = kept.run(call)
     assert (got.error, cold.error) == (None, None) and got.agrees_with(cold)
     return cold.computed - got.computed
 
@@ -90,7 +92,9 @@ def test_assisted_generation_is_right_without_hooks(stored, how):
 @pytest.mark.parametrize("how", ["closed", "copied", "configuration", "compiled", "compiled in place"])
 def test_a_pass_over_the_whole_prompt_is_right_without_hooks(stored, server, how):
     kept, store = stored()
-    model, (cache, tokens), expected = kept.model, store.restore(IDS), kept.model(PROMPT).logits[:, -1:]
+    model = kept.model
+    (cache, tokens) = store.restore(IDS)
+    expected = kept.model(PROMPT).logits[:, -1:]
     if how == "closed":
         store.close()
     elif how == "copied":
@@ -108,7 +112,8 @@ def test_a_pass_over_the_whole_prompt_is_right_without_hooks(stored, server, how
 
 
 def test_a_function_that_continues_a_cache_compiles_to_one_graph(stored):
-    model, (cache, _) = models.build("rope"), stored()[1].restore(IDS)
+    model = models.build("rope")
+    (cache, _) = stored()[1].restore(IDS)
     rest = torch.compile(lambda: model(PROMPT[:, HIT:], past_key_values=cache).logits, backend="eager", fullgraph=True)
     assert engine.is_close(rest(), model(PROMPT).logits[:, HIT:])
 
@@ -145,7 +150,8 @@ def test_a_model_with_latent_attention_runs_without_hits(server):
 
 def test_a_generated_token_that_equals_the_first_one_continues_the_cache(stored):
     kept, store = stored()
-    cache, ids = store.restore(IDS)[0], torch.tensor([IDS[: HIT + 1] + IDS[:1]])
+    cache = store.restore(IDS)[0]
+    ids = torch.tensor([IDS[: HIT + 1] + IDS[:1]])
     kept.model(ids[:, HIT:-1], past_key_values=cache)
     assert engine.is_close(kept.model(ids[:, -1:], past_key_values=cache).logits, kept.model(ids).logits[:, -1:])
 
@@ -177,7 +183,8 @@ def test_an_ambiguous_pass_is_refused_until_a_mask_explains_it(stored):
 @pytest.mark.parametrize("ending", [[], [IDS[35] + 1] * 9])
 def test_a_pass_over_an_edited_prompt_is_refused_until_a_mask_explains_it(stored, ending):
     kept, store = stored()
-    cache, edited = store.restore(IDS)[0], torch.tensor([IDS[:35] + ending])
+    cache = store.restore(IDS)[0]
+    edited = torch.tensor([IDS[:35] + ending])
     kept.model(PROMPT[:, HIT:], past_key_values=cache)
     with pytest.raises(Unsupported, match="begins with the 35 tokens"):
         kept.model(edited, past_key_values=cache)
@@ -187,7 +194,8 @@ def test_a_pass_over_an_edited_prompt_is_refused_until_a_mask_explains_it(stored
 
 def test_an_interrupted_pass_can_be_repeated(stored):
     kept, store = stored()
-    cache, call = store.restore(IDS)[0], engine.Call("forward the rest", [IDS], {"input_ids": PROMPT}, {})
+    cache = store.restore(IDS)[0]
+    call = engine.Call("forward the rest", [IDS], {"input_ids": PROMPT}, {})
     assert isinstance(kept.run(call, cache, HIT, cancel=1).error, engine.Cancelled)
     assert kept.run(call, cache, HIT).agrees_with(kept.run(call))
 

@@ -50,7 +50,8 @@ def test_every_byte_of_a_tensor_counts_but_not_its_place_in_memory(dtype):
 
 def test_two_flipped_signs_do_not_cancel():
     tensors = [torch.ones(4096) for _ in range(3)]
-    tensors[1][[1, 3]], tensors[2][[0, 2]] = -1, -1
+    tensors[1][[1, 3]] = -1
+    tensors[2][[0, 2]] = -1
     assert len(set(digests_of(tensors))) == 3
 
 
@@ -134,7 +135,8 @@ def test_every_attribute_of_a_configuration_is_in_the_identity_or_harmless(kind)
     def identity():
         return transformers_state.State(config, None, None).configuration
 
-    first, ignored = identity(), set()
+    first = identity()
+    ignored = set()
     for each in [config, *(value for value in vars(config).values() if isinstance(value, PreTrainedConfig))]:
         for name, value in list(vars(each).items()):
             vars(each)[name] = {"other": 1} if isinstance(value, dict) else "other"
@@ -287,7 +289,8 @@ def lora(**more):
 @pytest.fixture
 def read(monkeypatch):
     """The sizes of the tensors that were digested."""
-    sizes, digest = [], transformers_digest._digest
+    sizes = []
+    digest = transformers_digest._digest
     monkeypatch.setattr(transformers_digest, "_digest", lambda value: sizes.append(value.numel()) or digest(value))
     return sizes
 
@@ -300,10 +303,12 @@ def test_switching_adapters_back_finds_the_first_blocks_without_reading_the_mode
     read.clear()
     if way == "peft":
         model = peft.get_peft_model(model, lora(), "one")
-        add, disable = model.add_adapter, model.base_model.disable_adapter_layers
+        add = model.add_adapter
+        disable = model.base_model.disable_adapter_layers
     else:
         model.add_adapter(lora(), "one")
-        add, disable = (lambda name, config: model.add_adapter(config, name)), model.disable_adapters
+        add = lambda name, config: model.add_adapter(config, name)
+        disable = model.disable_adapters
     assert ask(model, store) == 0
     add("two", lora(target_modules=["q_proj", "v_proj"]))
     found = []

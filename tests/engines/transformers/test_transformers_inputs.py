@@ -44,7 +44,8 @@ def test_a_prefix_has_the_same_image_or_ends_before_it(made):
 def test_a_prefix_never_ends_between_two_images(made):
     model = llava()
     store = made(model)
-    ids, images = torch.cat([with_image(0, 70), with_image(0, 20)], dim=1), pixels(1, 2, 3, 64, 64)
+    ids = torch.cat([with_image(0, 70), with_image(0, 20)], dim=1)
+    images = pixels(1, 2, 3, 64, 64)
     assert [ask(model, store, ids, pixel_values=images) for _ in range(2)] == [0, 0]
     ids = torch.cat([ids, torch.tensor([text(60)])], dim=1)
     assert [ask(model, store, ids, pixel_values=images) for _ in range(2)] == [0, 256]
@@ -52,7 +53,8 @@ def test_a_prefix_never_ends_between_two_images(made):
 
 
 def test_without_inputs_sharing_stops_before_the_first_placeholder(made, caplog):
-    model, ids = llava(), with_image(70, 70)
+    model = llava()
+    ids = with_image(70, 70)
     store = made(model)
     ask(model, store, ids, pixel_values=pixels(1))
     assert store.save(ids, computed(model, ids, pixel_values=pixels(2))) == 64
@@ -61,7 +63,8 @@ def test_without_inputs_sharing_stops_before_the_first_placeholder(made, caplog)
 
 
 def test_placeholders_that_were_computed_without_their_image_are_not_saved(made):
-    model, ids = llava(), with_image(70, 70)
+    model = llava()
+    ids = with_image(70, 70)
     assert made(model).save(ids, computed(model, ids), inputs={"pixel_values": pixels(1)}) == 64, "the text before"
 
 
@@ -79,7 +82,8 @@ def test_positions_after_an_image_are_restored_with_the_cache(made):
         image_token_id=IMAGE,
     )
     model = transformers.Qwen2VLForConditionalGeneration(config).eval()
-    store, ids = made(model), with_image(70, 70)
+    store = made(model)
+    ids = with_image(70, 70)
 
     def look(seed, grid=(1, 16, 16)):
         image = {"pixel_values": pixels(seed, 256, 24), "image_grid_thw": torch.tensor([grid])}
@@ -105,7 +109,8 @@ def irregular(model):
 def test_a_cache_that_does_not_follow_from_its_token_ids_is_not_shared(made, caplog, name):
     torch.manual_seed(1)
     model = transformers.GPT2LMHeadModel(transformers.GPT2Config(vocab_size=512, n_embd=32, n_layer=2, n_head=2)).eval()
-    store, further = made(model), {name: irregular(model)[name]}
+    store = made(model)
+    further = {name: irregular(model)[name]}
     assert store.save(IDS, computed(model, None if name == "inputs_embeds" else IDS, **further)) == 0
     assert said(caplog, f"{name} are not saved") == 1
     with pytest.raises(Unsupported, match=name):

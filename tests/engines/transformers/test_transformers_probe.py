@@ -29,7 +29,9 @@ def negate_values(model):
 
 
 def test_after_a_mismatch_nothing_is_loaded_or_saved(made, caplog):
-    model, hooked, other = llama(), llama(), torch.tensor([text(140, seed=2)])
+    model = llama()
+    hooked = llama()
+    other = torch.tensor([text(140, seed=2)])
     store = made(model)
     ask(model, store)
     negate_values(hooked)
@@ -56,7 +58,8 @@ def limit_positions(model):
 
 @pytest.mark.parametrize("change", [slow_down_rotations, limit_positions])
 def test_the_probe_notices_a_change_that_only_affects_late_positions(made, caplog, change):
-    model, changed = llama(), llama()
+    model = llama()
+    changed = llama()
     change(changed)
     ask(model, made(model, weights_id="v1"))
     suspect = made(changed, weights_id="v1")
@@ -76,7 +79,8 @@ def test_a_new_hook_is_probed(made):
 
 
 def test_the_probe_vouches_for_a_model_that_changes_before_its_first_request(made):
-    model, hooked = llama(), llama()
+    model = llama()
+    hooked = llama()
     ask(model, made(model))
     negate_values(hooked)
     store = made(hooked)
@@ -100,7 +104,8 @@ def test_a_wrong_tolerance_is_refused(made, tolerance):
 
 
 def test_without_a_model_blocks_are_compared_at_a_bounded_rate(made, caplog, monkeypatch):
-    model, hooked = llama(), llama()
+    model = llama()
+    hooked = llama()
     negate_values(hooked)
     how = {"weights_id": "v1", "dtype": torch.float32}
     store = made(model.config, **how)
@@ -115,11 +120,13 @@ def test_without_a_model_blocks_are_compared_at_a_bounded_rate(made, caplog, mon
 def test_the_probe_is_compared_when_the_server_is_back(made, tmp_path):
     server = Server(tmp_path / "data", dram="128MiB", nvme="512MiB").start()
     try:
-        model, hooked = llama(), llama()
+        model = llama()
+        hooked = llama()
         assert made(model, server, durability="durable").save(IDS, computed(model)) == 128
         server.kill()
         negate_values(hooked)
-        store, suspect = made(model, server), made(hooked, server)
+        store = made(model, server)
+        suspect = made(hooked, server)
         namespace = store.namespace
         assert not namespace.ready(0.2)
         assert namespace.lookup([b"k" * 32]).prefix_blocks == ask(model, store) == ask(hooked, suspect) == 0
@@ -151,14 +158,18 @@ def test_a_child_does_not_write_to_the_memory_of_its_parent(made):
     store = made(model)
     ask(model, store)
     memory = store._staging_memory(torch.device("cpu"), 1)._bytes[: 1 << 20]
-    before, other = memory.clone(), torch.tensor([text(140, seed=2)])
+    before = memory.clone()
+    other = torch.tensor([text(140, seed=2)])
     assert in_child(lambda: [ask(model, store, ids) for ids in (IDS, other, other)] == [128, 0, 128])
     assert torch.equal(memory, before)
     assert ask(model, store, other) == 128
 
 
 def test_a_fork_while_another_thread_runs_the_probe(made):
-    model, parent, inside, leave = llama(), os.getpid(), threading.Event(), threading.Event()
+    model = llama()
+    parent = os.getpid()
+    inside = threading.Event()
+    leave = threading.Event()
     ask(model, made(model))
 
     def pause(*args):

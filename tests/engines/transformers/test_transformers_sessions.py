@@ -78,7 +78,8 @@ def test_a_session_survives_a_power_cut_right_after_save(server, connect, model,
 
 
 def test_a_session_grows_from_less_than_a_block_and_is_cached_by_default(server, connect, model):
-    store, ids = connect(server), prompt(2, 200)
+    store = connect(server)
+    ids = prompt(2, 200)
     for end in (10, 64, 200):
         assert store.save(ids[:, :end], cold(model, ids[:, :end])[1], session="ada", check=True) == end // 64 * 64
         assert lengths(server) == [(end // 64, end)]
@@ -88,7 +89,8 @@ def test_a_session_grows_from_less_than_a_block_and_is_cached_by_default(server,
 
 
 def test_a_diverging_prompt_makes_a_branch_unless_it_replaces(server, connect, model):
-    store, first = connect(server, durable_sessions=True), prompt(3, 200)
+    store = connect(server, durable_sessions=True)
+    first = prompt(3, 200)
     second, third = (torch.cat([first[:, :100], prompt(seed, 50)], 1) for seed in (4, 5))
     for ids, replace in ((first, False), (second, False), (third, True)):
         store.save(ids, cold(model, ids)[1], session="ada", replace=replace, check=True)
@@ -98,7 +100,8 @@ def test_a_diverging_prompt_makes_a_branch_unless_it_replaces(server, connect, m
 
 
 def test_a_session_is_exported_and_deleted_by_its_id(server, connect, model, tmp_path):
-    store, ids = connect(server, durable_sessions=True), prompt(6, 200)
+    store = connect(server, durable_sessions=True)
+    ids = prompt(6, 200)
     store.save(ids, cold(model, ids)[1], session="ada")
     server.ctl("session", "export", "ada", str(tmp_path / "ada"))
     with tarfile.open(tmp_path / "ada") as file:
@@ -111,7 +114,8 @@ def test_a_session_is_exported_and_deleted_by_its_id(server, connect, model, tmp
 
 
 def test_a_durable_session_can_be_larger_than_dram(server, connect, model):
-    store, ids = connect(server, durable_sessions=True), prompt(7, 64_001)
+    store = connect(server, durable_sessions=True)
+    ids = prompt(7, 64_001)
     assert store.save(ids, cache_of(model, 64_000), session="ada", check=True) == 64_000
     server.lose_power()
     assert connect(server.start()).restore(ids)[1] == 64_000
@@ -121,14 +125,16 @@ def test_durable_sessions_do_not_make_other_blocks_durable(tmp_path, connect, mo
     """A server without NVMe refuses everything that is durable."""
     server = Server(tmp_path / "data", dram="64MiB", nvme="off").start()
     request.addfinalizer(server.close)
-    store, ids = connect(server, durable_sessions=True), prompt(8, 200)
+    store = connect(server, durable_sessions=True)
+    ids = prompt(8, 200)
     assert store.save(ids, cold(model, ids)[1]) == 192
     with pytest.raises(SessionNotSaved, match="session ada was not saved"):
         store.save(ids, cold(model, ids)[1], session="ada", check=True)
 
 
 def test_token_ids_are_stored_when_blocks_cannot_be_shared(server, connect, model, monkeypatch):
-    store, ids = connect(server, durable_sessions=True), prompt(14, 200)
+    store = connect(server, durable_sessions=True)
+    ids = prompt(14, 200)
     _, cache = cold(model, ids[:, :100])
     with torch.no_grad():
         model(ids[:, 100:], past_key_values=cache, position_ids=torch.arange(500, 600)[None])
@@ -146,7 +152,8 @@ def test_token_ids_are_stored_when_blocks_cannot_be_shared(server, connect, mode
 def test_an_unreachable_server_is_reported_quickly_and_the_next_save_catches_up(
     server, connect, model, caplog, failure, tokens
 ):
-    store, ids = connect(server, durable_sessions=True), prompt(15, tokens)
+    store = connect(server, durable_sessions=True)
+    ids = prompt(15, tokens)
     _, cache = cold(model, ids)
     getattr(server, failure)()
     started = time.monotonic()
@@ -189,13 +196,17 @@ def test_missing_blocks_are_reported(server, connect, model):
 
 
 def test_an_invalid_token_id_after_the_cache_fails_only_the_session(server, connect, model, caplog):
-    store, ids = connect(server), prompt(18, 100)
+    store = connect(server)
+    ids = prompt(18, 100)
     assert store.save([*ids[0].tolist(), -100], cold(model, ids)[1], session="ada") == 64
     assert "session ada was not saved" in caplog.text
 
 
 def test_a_session_gets_blocks_that_only_another_node_had(tmp_path, connect, model, request):
-    secret, config, ports, nodes = tmp_path / "secret", tmp_path / "kvkeep.toml", [free_port(), free_port()], []
+    secret = tmp_path / "secret"
+    config = tmp_path / "kvkeep.toml"
+    ports = [free_port(), free_port()]
+    nodes = []
     secret.write_text("the secret of these two test nodes")
     secret.chmod(0o600)
     config.write_text("[cluster]\nlookup_timeout_ms = 1000\n")

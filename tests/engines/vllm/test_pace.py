@@ -70,7 +70,8 @@ def check_end(engine, jobs):
 
 def check_stored(rig, prompts, is_complete=True):
     """Another engine loads what the server has of each prompt."""
-    rig.clock.is_paced, rig.hardware = False, Hardware(*[math.inf] * 4)
+    rig.clock.is_paced = False
+    rig.hardware = Hardware(*[math.inf] * 4)
     reader = rig.engine(max(map(len, prompts)) + 10_000, always_load=True)
     jobs = [job for prompt in prompts for job in reader.answer(prompt)]
     check_end(reader, jobs)
@@ -97,7 +98,8 @@ def surplus_bytes(rig, engine):
 
 @forked
 def test_a_prompt_that_fills_most_of_the_cache_is_answered_after_its_load_has_failed():
-    rig, prompt = start(piece_blocks=8), new_text(8001)
+    rig = start(piece_blocks=8)
+    prompt = new_text(8001)
     engine = rig.engine(12_000, always_load=True, max_load_seconds=0.5)
     store(engine, [prompt])
     slow_down_loads(rig, 2000)
@@ -109,7 +111,8 @@ def test_a_prompt_that_fills_most_of_the_cache_is_answered_after_its_load_has_fa
 
 @forked
 def test_a_prompt_is_saved_although_its_steps_outlast_the_time_limit_of_a_save():
-    rig, prompt = start(piece_blocks=None, tick=0.005), new_text(200_001)
+    rig = start(piece_blocks=None, tick=0.005)
+    prompt = new_text(200_001)
     engine = rig.engine()
     rig.clock.is_paced = True
     check_end(engine, engine.answer(prompt))
@@ -118,7 +121,8 @@ def test_a_prompt_is_saved_although_its_steps_outlast_the_time_limit_of_a_save()
 
 @forked
 def test_prompts_are_saved_although_each_takes_the_blocks_of_the_one_before():
-    rig, prompts = start(piece_blocks=None, tick=0.001), [new_text(16_001) for _ in range(3)]
+    rig = start(piece_blocks=None, tick=0.001)
+    prompts = [new_text(16_001) for _ in range(3)]
     engine = rig.engine(20_000)
     check_end(engine, engine.answer(*prompts))
     check_stored(rig, prompts)
@@ -144,7 +148,8 @@ def test_four_ranks_load_from_a_disk_that_is_faster_than_computing():
 
 @forked
 def test_loads_that_together_outlast_the_time_limit_all_end_in_their_order():
-    rig, prompts = start(piece_blocks=None, tick=0.05), [new_text(8001) for _ in range(4)]
+    rig = start(piece_blocks=None, tick=0.05)
+    prompts = [new_text(8001) for _ in range(4)]
     engine = rig.engine(80_000, always_load=True)
     store(engine, prompts)
     slow_down_loads(rig, 2700)
@@ -158,8 +163,10 @@ def test_loads_that_together_outlast_the_time_limit_all_end_in_their_order():
 
 @forked
 def test_a_document_leaves_the_gpu_once_for_all_questions_about_it():
-    rig, document = start(), new_text(8000)
-    engine, prompts = rig.engine(40_000), [document + new_text(100) for _ in range(32)]
+    rig = start()
+    document = new_text(8000)
+    engine = rig.engine(40_000)
+    prompts = [document + new_text(100) for _ in range(32)]
     before = surplus_bytes(rig, engine)
     check_end(engine, engine.answer(*prompts))
     expect(engine, "bytes saved again", surplus_bytes(rig, engine) - before, 0)
@@ -189,13 +196,15 @@ def test_the_answers_of_a_large_batch_are_saved_once_however_they_end(gpu_tokens
 
 @forked
 def test_a_load_that_ends_within_a_step_delays_its_request_by_at_most_one():
-    rig, prompt = start(), new_text(8001)
+    rig = start()
+    prompt = new_text(8001)
     engine = rig.engine(80_000, always_load=True)
     store(engine, [prompt])
     workers = engine.core.model_executor
     for step in range(10):
         if step == 3:
-            hit, step_of_a_miss = engine.add(prompt), workers.steps + 1
+            hit = engine.add(prompt)
+            step_of_a_miss = workers.steps + 1
         engine.add(new_text(4000))
         engine.step()
     check_end(engine, [hit])
@@ -211,20 +220,23 @@ def test_a_burst_that_fits_into_one_step_starts_within_a_few():
     (shared,) = engine.answer(new_text(32_000))
     jobs = [engine.add(shared.prompt + new_text(20), hashes=shared.block_hashes) for _ in range(64)]
     workers = engine.core.model_executor
-    workers.contents, before = None, workers.steps
+    workers.contents = None
+    before = workers.steps
     engine.drain()
     assert (steps := max(workers.starts[job.name].step for job in jobs) - before) <= 4, f"{steps} steps"
 
 
 @forked
 def test_requests_that_wait_longer_than_their_leases_are_looked_up_and_counted_once():
-    rig, prompts = start(replace(LLAMA_8B, step_seconds=0.1)), [new_text(801) for _ in range(20)]
+    rig = start(replace(LLAMA_8B, step_seconds=0.1))
+    prompts = [new_text(801) for _ in range(20)]
     engine = rig.engine(4000, always_load=True, lease_seconds=3)
     store(engine, prompts)
     blocker = engine.add(new_text(3500), 400)
     engine.run_until(lambda: blocker.answer)
     engine.counters.clear()
-    jobs, rig.clock.is_paced = [engine.add(prompt) for prompt in prompts], True
+    jobs = [engine.add(prompt) for prompt in prompts]
+    rig.clock.is_paced = True
     engine.run_for(4)
     assert not any(job.answer for job in jobs)
     engine.abort(blocker)
@@ -238,7 +250,8 @@ def test_requests_that_wait_longer_than_their_leases_are_looked_up_and_counted_o
 @pytest.mark.parametrize("model", [LLAMA_8B, LLAMA_70B], ids=["one rank", "four ranks"])
 @forked
 def test_what_has_arrived_before_the_server_dies_is_used(model):
-    rig, prompt = start(model, piece_blocks=8), new_text(8001)
+    rig = start(model, piece_blocks=8)
+    prompt = new_text(8001)
     engine = rig.engine(20_000, always_load=True)
     store(engine, [prompt])
     slow_down_loads(rig, 8000)
@@ -252,7 +265,8 @@ def test_what_has_arrived_before_the_server_dies_is_used(model):
 
 @forked
 def test_a_hole_is_filled_while_the_engine_still_has_its_blocks():
-    rig, prompt = start(replace(LLAMA_8B, step_seconds=0.1)), new_text(30_001)
+    rig = start(replace(LLAMA_8B, step_seconds=0.1))
+    prompt = new_text(30_001)
     engine = rig.engine(60_000)
     engine.counters.clear()
     job = engine.add(prompt, 20_000)
@@ -283,7 +297,8 @@ def test_vllms_cache_can_be_emptied_right_after_an_answer_that_fills_its_last_bl
 @pytest.mark.parametrize("is_aborted", [False, True])
 @forked
 def test_vllms_cache_can_be_emptied_while_requests_load_and_run(is_aborted):
-    engine, prompt = start().engine(8000, always_load=True), new_text(2001)
+    engine = start().engine(8000, always_load=True)
+    prompt = new_text(2001)
     store(engine, [prompt])
     running = engine.add(new_text(100), 1000)
     engine.run_until(lambda: running.answer)
@@ -373,7 +388,8 @@ class Scenario:
         self.jobs = []
 
     def run(self):
-        random, engine = self.random, self.engine
+        random = self.random
+        engine = self.engine
         self.jobs += engine.answer(*(text(random, tokens) for tokens in (self.longest, self.length(), self.length())))
         for _ in range(3):
             engine.forget()
@@ -387,7 +403,8 @@ class Scenario:
 
     def interrupt_load(self):
         """By chance alone, hardly any fault or abort would meet a running load."""
-        machine, engine = self.rig.machine, self.engine
+        machine = self.rig.machine
+        engine = self.engine
         part = machine.moved(Way.LOAD) + self.random.uniform(0, 0.4) * self.rig.bytes_of(self.longest) * machine.scale
         self.jobs.append(job := engine.add(self.jobs[0].prompt, 3))
         self.burst()
@@ -398,7 +415,8 @@ class Scenario:
             engine.abort(job)
 
     def burst(self):
-        random, earlier = self.random, self.random.choice([self.jobs[0], self.random.choice(self.jobs)])
+        random = self.random
+        earlier = self.random.choice([self.jobs[0], self.random.choice(self.jobs)])
         whole = earlier.prompt + earlier.answer
         shared = random.choice([whole, whole, whole[: random.randrange(len(whole))], text(random, self.length())])
         for _ in range(random.choice([1, 2, 8]) if len(shared) < 100_000 else 1):
@@ -440,7 +458,9 @@ class Scenario:
 @forked
 def test_random_traffic_is_answered_from_right_bytes_and_saved_once(seed):
     scenario = Scenario(seed)
-    rig, engine, is_healthy = scenario.rig, scenario.engine, scenario.state == "healthy"
+    rig = scenario.rig
+    engine = scenario.engine
+    is_healthy = scenario.state == "healthy"
     before = surplus_bytes(rig, engine)
     scenario.run()
     print(dict(engine.counters))

@@ -42,7 +42,9 @@ def cases():
 
 def workload(random):
     """Returns prompts with the lengths of their answers: a chat, and three questions on one document."""
-    document, chat, requests = text(random, random.randint(1500, 3000)), [], []
+    document = text(random, random.randint(1500, 3000))
+    chat = []
+    requests = []
     for answer in (random.randint(1, 80), random.randint(1, 300), 1):
         chat = chat + text(random, random.randint(200, 1800))
         requests += [(chat, answer), (document + text(random, random.randint(100, 900)), 1)]
@@ -55,8 +57,10 @@ def stored_bytes(declared, ranks, requests):
 
     def configure(*arguments, usual=core._config):
         config = usual(*arguments)
-        cache, steps = config.cache_config, config.scheduler_config
-        cache.cache_dtype, cache.mamba_block_size = declared.cache_dtype, declared.block_tokens
+        cache = config.cache_config
+        steps = config.scheduler_config
+        cache.cache_dtype = declared.cache_dtype
+        cache.mamba_block_size = declared.block_tokens
         steps.max_num_batched_tokens = steps.max_num_scheduled_tokens = max(512, declared.block_tokens)
         cache.num_gpu_blocks_override = None
         return config
@@ -91,8 +95,10 @@ def stored_bytes(declared, ranks, requests):
 @pytest.mark.parametrize("family", families(Random(0)))
 def test_the_plan_has_the_bytes_that_the_connector_stores(family, seed, h100, cases, tmp_path):
     random = Random(f"{family} {seed}")
-    (name, fields), requests = families(random)[family], workload(random)
-    ranks, bits = random.choice((1, 2, 4)), random.choice((8, 16)) if family in WITH_FP8 else 16
+    (name, fields) = families(random)[family]
+    requests = workload(random)
+    ranks = random.choice((1, 2, 4))
+    bits = random.choice((8, 16)) if family in WITH_FP8 else 16
     fields = fields | {"architectures": [name if "For" in name else f"{name}ForCausalLM"], "dtype": "bfloat16"}
     h100(declared_layers.write_config, tmp_path, family, fields)
     declared = h100(declared_layers.declare, tmp_path, ranks, "fp8" if bits == 8 else "auto")

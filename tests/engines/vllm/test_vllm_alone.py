@@ -108,7 +108,8 @@ def test_each_rule_can_fail(rule, wrong):
 
 
 def test_what_the_cpu_kernel_for_rope_has_spoiled_does_not_reach_a_right_engine(folder, server):
-    tokens, transfer = prompt(1, 200), connector(server.endpoint, **in_engine.PATIENT)
+    tokens = prompt(1, 200)
+    transfer = connector(server.endpoint, **in_engine.PATIENT)
 
     def ask(transfer, **arguments):
         with kinds.start("convolution", folder, transfer, **arguments) as engine:
@@ -134,7 +135,8 @@ def test_blocks_that_got_the_adapter_of_another_request_are_not_stored(folder, s
 
 
 def test_saves_end_although_vllm_finishes_no_step_of_a_pooling_model_with_speculation(folder, server):
-    transfer, (speculation,) = connector(server.endpoint, **in_engine.PATIENT), options.ENGINE["speculative_config"]
+    transfer = connector(server.endpoint, **in_engine.PATIENT)
+    (speculation,) = options.ENGINE["speculative_config"]
     with kinds.start(
         "token_embed", folder, transfer, speculative_config=speculation, skip_tokenizer_init=False
     ) as engine:

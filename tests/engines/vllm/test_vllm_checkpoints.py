@@ -4,7 +4,8 @@ import pytest
 from harness import BLOCK, connector, prompt, wait_until
 from vllm_alone import in_engine, kinds
 
-DOCUMENT, QUESTION = 3000, 200
+DOCUMENT = 3000
+QUESTION = 200
 GEMMA = {"num_hidden_layers": 6, "layer_types": ["sliding_attention"] * 5 + ["full_attention"]}
 LAYER_BYTES = 2 * 2 * 32 * 4
 """For a token of the Gemma model, whose windows have 128 tokens."""
@@ -15,7 +16,8 @@ class Deployment:
         transfer = connector(server.endpoint, namespace=kind, durable_sessions=is_durable, **in_engine.PATIENT)
         arguments |= {"max_model_len": 6144, "max_num_batched_tokens": 512}
         self._start = lambda: kinds.start(kind, folder, transfer, GEMMA if kind == "window" else None, **arguments)
-        self.engine, self._server = self._start(), server
+        self.engine = self._start()
+        self._server = server
         self.block = self.engine.call(in_engine.block_tokens)
 
     def restart(self):
@@ -48,7 +50,8 @@ def deployments(folder, server):
 
 @pytest.mark.parametrize("kind", ["full", "window", "gated delta"])
 def test_the_third_question_hits_although_the_engine_has_forgotten_the_others(deployments, kind):
-    vllm, (first, second, third) = deployments(kind), (prompt(1, DOCUMENT) + prompt(n, QUESTION) for n in (2, 3, 4))
+    vllm = deployments(kind)
+    (first, second, third) = (prompt(1, DOCUMENT) + prompt(n, QUESTION) for n in (2, 3, 4))
     vllm.ask(first), vllm.ask(second)
     vllm.restart()
     loaded = vllm.ask(third, 8)
@@ -59,9 +62,12 @@ def test_the_third_question_hits_although_the_engine_has_forgotten_the_others(de
 
 @pytest.mark.parametrize("kind", ["full", "window", "gated delta"])
 def test_turn_20_stores_as_much_as_turn_2(deployments, kind):
-    vllm, chat, stored = deployments(kind), [], []
+    vllm = deployments(kind)
+    chat = []
+    stored = []
     for turn in range(20):
-        before, known = vllm.stored_bytes(), len(chat)
+        before = vllm.stored_bytes()
+        known = len(chat)
         chat += prompt(100 + turn, 2 * vllm.block - 4)
         answer = vllm.ask(chat, 4)
         assert answer.cached >= known - vllm.block
@@ -82,11 +88,13 @@ def test_a_long_prompt_stores_little_more_than_its_full_attention(deployments):
 
 @pytest.mark.parametrize("end", [16 * BLOCK, 16 * BLOCK + 1])
 def test_a_long_answer_stores_only_its_last_window_from_which_the_next_turn_continues(deployments, end):
-    vllm, question = deployments("window"), prompt(end, 250)
+    vllm = deployments("window")
+    question = prompt(end, 250)
     before = vllm.stored_bytes()
     chat = question + vllm.ask(question, end - 250).tokens + prompt(6, 10)
     assert vllm.stored_bytes() - before == (vllm.whole(end - 1) + 2 * 5 * 128) * LAYER_BYTES
-    loaded, computed = vllm.ask(chat, 8), vllm.ask(chat, 8, cache_salt="computed")
+    loaded = vllm.ask(chat, 8)
+    computed = vllm.ask(chat, 8, cache_salt="computed")
     assert (loaded.cached, loaded.tokens) == (vllm.whole(end - 1), computed.tokens)
 
 

@@ -83,7 +83,8 @@ def test_the_tier_continues_like_vllms_own_cache_after_a_restart(folder, server,
 
 
 def test_an_image_is_restored_and_another_one_is_not(folder, server):
-    transfer, settings = connector(server.endpoint), VISION | {"model": str(variants.vision_model(folder))}
+    transfer = connector(server.endpoint)
+    settings = VISION | {"model": str(variants.vision_model(folder))}
     with start(folder, "images", transfer, **settings) as engine:
         engine.call(settle)
         engine.call(ask, image="red")
@@ -97,7 +98,8 @@ def test_an_image_is_restored_and_another_one_is_not(folder, server):
 
 
 def test_a_data_parallel_replica_continues_like_the_other_one_after_a_restart(folder, server):
-    model, answers = architectures.model("llama", folder), []
+    model = architectures.model("llama", folder)
+    answers = []
     for rank in ("0", "1"):
         with Services(folder) as services:
             flags = ["--data-parallel-size", 2, "--api-server-count", 1, "--data-parallel-rpc-port", free_port()]
@@ -109,7 +111,8 @@ def test_a_data_parallel_replica_continues_like_the_other_one_after_a_restart(fo
 
 
 def test_nixl_hands_over_and_kvkeep_caches_beside_it(folder, server):
-    model, ours = architectures.model("llama", folder), connector(server.endpoint, namespace="beside nixl")
+    model = architectures.model("llama", folder)
+    ours = connector(server.endpoint, namespace="beside nixl")
     both = {"connectors": [{"kv_connector": "NixlConnector", "kv_role": "kv_both"}, ours]}
     transfer = {"kv_connector": "MultiConnector", "kv_role": "kv_both", "kv_connector_extra_config": both}
     packages = [wheel_of(name, "1.5.2") for name in ("nixl", "nixl-cu13")]
@@ -137,7 +140,8 @@ def test_nixl_hands_over_and_kvkeep_caches_beside_it(folder, server):
 
 
 def test_the_tier_caches_nothing_for_unequal_pipeline_stages(folder, server):
-    transfer, answers = tier(server.endpoint, namespace="unequal"), []
+    transfer = tier(server.endpoint, namespace="unequal")
+    answers = []
     for _ in range(2):
         with start(folder, "unequal", transfer, **settings_of("unequal pipeline", folder)) as engine:
             engine.call(settle)

@@ -41,7 +41,8 @@ def check_messages_of_tenants(deployment, folder):
     ada, bob = ({"x-api-key": token(folder / "tokens", name)} for name in ("ada", "bob"))
     flags = ["--tokens-file", folder / "tokens", "--database", folder / "tenants.db"]
     body = {"model": "smol", "max_tokens": 4, "temperature": 0, "messages": [marked(f"Remember: {rooms(20)}")]}
-    alone, sessions = message_of(send(deployment.engine_url, ROUTE, body)), len(deployment.kv_sessions("key_"))
+    alone = message_of(send(deployment.engine_url, ROUTE, body))
+    sessions = len(deployment.kv_sessions("key_"))
     with Gateway(deployment.engine_url, deployment.server.endpoint, *flags) as gateway:
         replies = [message_of(send(gateway, ROUTE, body | {"stream": key is ada}, key)) for key in (ada, ada, bob)]
         assert [reply["usage"].get("cache_read_input_tokens", 0) for reply in replies] == [0, 128, 0]

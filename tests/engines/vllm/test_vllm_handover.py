@@ -88,7 +88,8 @@ def test_a_lost_handover_costs_only_time(folder, server):
 
 def test_behind_vllms_proxy_every_prefix_is_loaded_on_a_busy_host(folder, server):
     proxy = source_of("vllm", "0.35.0") / "tests/v1/kv_connector/nixl_integration/toy_proxy_server.py"
-    model, port = architectures.model("llama", folder), free_port()
+    model = architectures.model("llama", folder)
+    port = free_port()
     with Services(folder) as services:
         ports = [services.engine(model, "--endpoint", server.endpoint) for _ in range(2)]
         routes = ["--prefiller-host", "127.0.0.1", "--prefiller-port", ports[0]]

@@ -22,7 +22,8 @@ both_ways = pytest.mark.parametrize("way", [connector, ways_of_vllm.tier], ids=[
 
 class Engines:
     def __init__(self, folder):
-        self.folder, self._count = folder, 0
+        self.folder = folder
+        self._count = 0
         self.server = Server(folder / "kvkeep", dram="256MiB", nvme="256MiB").start()
 
     def start(self, way=connector, options=None, **settings):
@@ -69,7 +70,8 @@ def change_weights_during_a_load(llm):
 
     worker = get_kv_transfer_group()._side
     # The result of the load stays in its queue.
-    collect, worker._wait = worker._wait, lambda *_: []
+    collect = worker._wait
+    worker._wait = lambda *_: []
     while not worker._gets:
         assert not engine.step(), namespace.describe()["text"]
     in_vllm.change_weights(llm)
@@ -83,7 +85,8 @@ def add_requests_as_newer_releases_do():
     """For `before`. From 0.33, a tier is called under a lock. From 0.34, the scheduler lists a request afterwards."""
     from vllm.v1.core.sched.scheduler import Scheduler
 
-    construct, lock = Scheduler.__init__, threading.Lock()
+    construct = Scheduler.__init__
+    lock = threading.Lock()
 
     def constructed(self, *arguments, **more):
         construct(self, *arguments, **more)
@@ -151,10 +154,12 @@ def distances_of_a_window_and_a_temperature(llm):
 
     engine = llm.llm_engine.engine_core.engine_core.scheduler.connector._side._probe._engine
     (layer,) = llm.apply_model(lambda model: model.model.layers[0].self_attn)
-    layer._get_attn_scale, layer.attn_scale = functools.partial(Llama4Attention._get_attn_scale, layer), 0.1
+    layer._get_attn_scale = functools.partial(Llama4Attention._get_attn_scale, layer)
+    layer.attn_scale = 0.1
 
     def sketch(window, floor):
-        layer.attn.sliding_window, layer.floor_scale = window, floor
+        layer.attn.sliding_window = window
+        layer.floor_scale = floor
         return min(engine.probe_positions().late.items())[1]
 
     return [sketch(512, 256).distance(sketch(*changed)) for changed in ((512, 256), (513, 256), (512, 128))]
@@ -336,7 +341,8 @@ def test_dummy_weights_name_the_option_once(engines, way):
 @pytest.fixture(scope="module")
 def download(folder):
     """A model whose repository also has weights in formats that engines do not download."""
-    name, cache = "distilbert/distilgpt2", folder / "hub"
+    name = "distilbert/distilgpt2"
+    cache = folder / "hub"
     program = f"import huggingface_hub as h; h.snapshot_download('{name}', cache_dir='{cache}', allow_patterns=['config.json', 'model.safetensors'])"
     online = {key: value for key, value in os.environ.items() if not key.endswith("_OFFLINE")}
     if subprocess.run([sys.executable, "-c", program], env=online | {"DO_NOT_TRACK": "1"}, check=False).returncode:

@@ -35,7 +35,9 @@ class Subscriber:
         self._socket = zmq.Context.instance().socket(zmq.SUB)
         self._socket.subscribe(b"")
         self._socket.connect(endpoint)
-        self._tokens, self._counts, self.of_engine = {None: ()}, Counter(), set()
+        self._tokens = {None: ()}
+        self._counts = Counter()
+        self.of_engine = set()
 
     def prefixes(self):
         """Returns the longest prefixes in KVKeep."""
@@ -98,7 +100,8 @@ def ask_with_salt(llm):
 @pytest.mark.parametrize("way", WAYS)
 def test_an_idle_engine_announces_its_prefixes_after_a_restart_of_everything(folder, server, way):
     transfer, architecture, settings = WAYS[way]
-    transfer, endpoint = transfer(server.endpoint, namespace=way), f"ipc://{folder}/restart"
+    transfer = transfer(server.endpoint, namespace=way)
+    endpoint = f"ipc://{folder}/restart"
     settings = settings | {"model": architectures.model(architecture, folder)}
     router = Subscriber(endpoint)
     with start(folder, transfer, endpoint, **settings) as engine:
@@ -117,7 +120,8 @@ def test_an_idle_engine_announces_its_prefixes_after_a_restart_of_everything(fol
 
 
 def test_routers_follow_removals_restarts_and_resets(folder):
-    server, endpoint = Server(folder / "changing").start(), f"ipc://{folder}/changes"
+    server = Server(folder / "changing").start()
+    endpoint = f"ipc://{folder}/changes"
     try:
         with start(folder, connector(server.endpoint, namespace="changing"), endpoint) as engine:
             router = Subscriber(endpoint)
@@ -166,10 +170,12 @@ def stored_tokens(llm, seed):
 
 
 def test_routers_forget_evicted_blocks(folder):
-    server, endpoint = Server(folder / "small", dram="96MiB", nvme="off").start(), f"ipc://{folder}/evictions"
+    server = Server(folder / "small", dram="96MiB", nvme="off").start()
+    endpoint = f"ipc://{folder}/evictions"
     try:
         with start(folder, connector(server.endpoint), endpoint) as engine:
-            router, seeds = Subscriber(endpoint), range(1, 12)
+            router = Subscriber(endpoint)
+            seeds = range(1, 12)
             for seed in seeds:
                 store(engine, seed)
             server.wait_quiet()
@@ -183,7 +189,8 @@ def test_routers_forget_evicted_blocks(folder):
 def test_dynamos_relay_accepts_stores_and_removals(folder, server):
     # Dynamo takes no port above 32,767, where the kernel's free ones begin.
     taken = {each.laddr.port for each in psutil.net_connections()}
-    endpoint, port = f"ipc://{folder}/dynamo", next(port for port in range(25000, 32768) if port not in taken)
+    endpoint = f"ipc://{folder}/dynamo"
+    port = next(port for port in range(25000, 32768) if port not in taken)
 
     def counted(label):
         lines = (line for line in get(f"{port}/metrics").splitlines() if re.search(f"kv_publisher_zmq.*{label}", line))
@@ -204,7 +211,8 @@ def test_dynamos_relay_accepts_stores_and_removals(folder, server):
 
 
 def test_vllms_router_finds_the_host_of_each_prefix_after_all_engines_restarted(folder):
-    model, port = architectures.model("llama", folder), free_port()
+    model = architectures.model("llama", folder)
+    port = free_port()
     hosts = [(Server(folder / f"host-{n}", dram="512MiB").start(), free_port(), free_port()) for n in range(3)]
 
     def start_engines(services):
@@ -250,7 +258,8 @@ def ask_with_hints(llm):
         KvHintAction("1", "cpu.release", "1", {}),
         KvHintAction("2", "kvkeep.session", "1", {"session": "agent-7"}),
     ]
-    request, hints = {"prompt_token_ids": prompt(1, LENGTH)}, KvHintsEnvelope("0.1", "1", actions)
+    request = {"prompt_token_ids": prompt(1, LENGTH)}
+    hints = KvHintsEnvelope("0.1", "1", actions)
     llm.llm_engine.add_request("hinted", request, in_vllm.params(), kv_hints=hints)
     while llm.llm_engine.has_unfinished_requests():
         llm.llm_engine.step()

@@ -67,11 +67,13 @@ def test_each_setting_of_the_identity_changes_it():
     config.model_config.multimodal_config = MultiModalConfig()
     sections = [config, config.model_config.multimodal_config]
     sections += [getattr(config, field.name) for field in dataclasses.fields(config)]
-    before, tried = digest(config), set()
+    before = digest(config)
+    tried = set()
     for section in (each for each in sections if type(each).__name__ in SECTIONS):
         tried.add(type(section).__name__)
         for name in set(SECTIONS[type(section).__name__].identity.split()) & vars(section).keys():
-            value, vars(section)[name] = vars(section)[name], "another value"
+            value = vars(section)[name]
+            vars(section)[name] = "another value"
             assert digest(config) != before, name
             vars(section)[name] = value
     assert tried == SECTIONS.keys() - {"SpeculativeConfig"}
@@ -113,7 +115,8 @@ def test_the_number_of_drafted_tokens_counts_only_with_recurrent_state(tmp_path,
         dtype="bfloat16",
         speculative_config={"method": "ngram", "num_speculative_tokens": 2, "prompt_lookup_max": 3},
     )
-    before, config.speculative_config.num_speculative_tokens = digest(config), 3
+    before = digest(config)
+    config.speculative_config.num_speculative_tokens = 3
     assert len({before, digest(config)}) == identities
 
 
@@ -125,8 +128,10 @@ def test_a_variable_that_reorders_the_bytes_counts(plain, monkeypatch):
 
 def test_a_setting_of_a_newer_release_counts(plain):
     newer = dataclasses.make_dataclass("LoadConfig", ["load_format", "rotate_keys"])
-    one, other = copy.copy(plain), copy.copy(plain)
-    one.load_config, other.load_config = newer("auto", True), newer("auto", False)
+    one = copy.copy(plain)
+    other = copy.copy(plain)
+    one.load_config = newer("auto", True)
+    other.load_config = newer("auto", False)
     assert digest(one) != digest(other)
 
 

@@ -7,14 +7,18 @@ from harness import BLOCK, connector
 from kvkeep.connectors import speed
 from quick_engine import QuickEngine
 
-US_PER_TOKEN, DECODE_SECONDS = 40, 0.008
+US_PER_TOKEN = 40
+DECODE_SECONDS = 0.008
 
 
 @pytest.mark.parametrize("depth", [1, 2, 4])
 @pytest.mark.parametrize("tokens", [[8, 8, 4096] * 6, [8, 2048, 2048, 2048, 300] * 4], ids=["single", "chunked"])
 def test_the_time_per_token_does_not_depend_on_the_steps_in_flight(monkeypatch, depth, tokens):
     """The clock is simulated. The device computes one step after the other, and `depth` steps are submitted at once."""
-    now, device_free, running, measured = 1.0, 0.0, [], speed.Speed()
+    now = 1.0
+    device_free = 0.0
+    running = []
+    measured = speed.Speed()
     monkeypatch.setattr(speed.time, "monotonic", lambda: now)
     for count in [*tokens, *[8] * depth]:
         device_free = max(device_free, now) + max(DECODE_SECONDS, count * US_PER_TOKEN / 1e6)

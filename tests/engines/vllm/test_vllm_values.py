@@ -40,7 +40,8 @@ def ask(engine, server, seed, **more):
 
 def connect(engine, server):
     """Waits until the engine saves."""
-    before, seeds = server.status()["blocks"], iter(lambda: uuid.uuid4().int, None)
+    before = server.status()["blocks"]
+    seeds = iter(lambda: uuid.uuid4().int, None)
     wait_until(lambda: ask(engine, server, next(seeds)) and server.status()["blocks"] > before, 60, "a prompt is saved")
 
 

@@ -1,6 +1,9 @@
 """Every route and generation option of llama-server: how it is drawn, or the reason why it is not."""
 
-CHAT, COMPLETIONS, RESPONSES, EMBEDDINGS = "/v1/chat/completions", "/v1/completions", "/v1/responses", "/v1/embeddings"
+CHAT = "/v1/chat/completions"
+COMPLETIONS = "/v1/completions"
+RESPONSES = "/v1/responses"
+EMBEDDINGS = "/v1/embeddings"
 OFFERED = {CHAT: 14, COMPLETIONS: 3, RESPONSES: 3, EMBEDDINGS: 0.2, "/v1/models": 0.1}
 """The routes of the gateway, with their frequencies."""
 DIRECT = {

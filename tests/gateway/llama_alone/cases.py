@@ -24,7 +24,8 @@ RESTART = {"do": "restart engine", "change": {}}
 UNSENT = {"route": "/v1/models"}
 """Only later steps use the messages."""
 ADAPTER = {"--lora": "KIND.lora"}
-CHAT, AGAIN = opening(50, 300, 40), ask("regenerate", parent=0)
+CHAT = opening(50, 300, 40)
+AGAIN = ask("regenerate", parent=0)
 LIST = {"route": "/v1/completions", "form": "list"}
 NEW_GATEWAY = {"do": "restart gateway", "kill": True}
 

@@ -46,8 +46,11 @@ class Choice:
 
 class Reply:
     def __init__(self, status, events):
-        self.status, self.error, self.id = status, None, None
-        self.choices, self.embedding = {}, []
+        self.status = status
+        self.error = None
+        self.id = None
+        self.choices = {}
+        self.embedding = []
         self.prompt_tokens = self.computed = self.generated = 0
         self.claims = {}
         """The numbers of cached tokens, by the field that reports them."""
@@ -64,7 +67,8 @@ class Reply:
 
     def add(self, event):
         if event.get("error"):
-            self.status, self.error = 500 if self.status == 200 else self.status, event["error"]
+            self.status = 500 if self.status == 200 else self.status
+            self.error = event["error"]
         for part in event.get("choices", []):
             choice = self.choices.setdefault(part["index"], Choice())
             choice.text += part.get("text") or part.get("message", part.get("delta", {})).get("content") or ""
@@ -73,14 +77,19 @@ class Reply:
                 choice.logprobs.append({each["id"]: each["logprob"] for each in token["top_logprobs"]})
         if "output" in event:
             parts = [part["text"] for item in event["output"] if item["type"] == "message" for part in item["content"]]
-            self.id, self.choices[0] = event["id"], Choice("".join(parts))
+            self.id = event["id"]
+            self.choices[0] = Choice("".join(parts))
         self.embedding += [value for each in event.get("data", []) for value in each.get("embedding", [])]
         if timings := event.get("timings"):
-            self.computed, self.generated = timings["prompt_n"], timings["predicted_n"]
+            self.computed = timings["prompt_n"]
+            self.generated = timings["predicted_n"]
             if timings.get("draft_n"):
                 for choice in self.choices.values():
-                    choice.tokens, choice.logprobs = [], choice.logprobs[:1]
-            self.claims["cache_n"], self.prompt_tokens = timings["cache_n"], timings["cache_n"] + self.computed
+                    choice.tokens = []
+                    choice.logprobs = choice.logprobs[:1]
+            self.claims["cache_n"] = timings["cache_n"]
+            self.prompt_tokens = timings["cache_n"] + self.computed
         for name in ("prompt_tokens", "input_tokens"):
             if details := (event.get("usage") or {}).get(f"{name}_details"):
-                self.claims["cached_tokens"], self.prompt_tokens = details["cached_tokens"], event["usage"][name]
+                self.claims["cached_tokens"] = details["cached_tokens"]
+                self.prompt_tokens = event["usage"][name]

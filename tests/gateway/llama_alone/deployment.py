@@ -20,8 +20,11 @@ class Deployment(contextlib.ExitStack):
     def start(self, files, settings):
         self.engine = self.enter_context(Engine(files, settings)).start()
         self.relay = self.enter_context(contextlib.closing(Relay(self.engine.host, PORT)))
-        self.clients, self.counted = self.enter_context(ThreadPoolExecutor()), 0
-        folder, tokens, self.keys = self.engine.log_file.parent, [], ["none"]
+        self.clients = self.enter_context(ThreadPoolExecutor())
+        self.counted = 0
+        folder = self.engine.log_file.parent
+        tokens = []
+        self.keys = ["none"]
         if "tenants" in settings:
             tokens = ["--tokens-file", folder / "tokens"]
             create = [program("kvkeepctl"), "token", "create", "--role", "write", "--file", folder / "tokens"]
@@ -98,7 +101,8 @@ class Deployment(contextlib.ExitStack):
         request = (self.gateway, *turn.for_gateway(), self.keys[turn.tenant])
         if not turn.is_cancelled or turn.alone.status != 200:
             return Reply(*call(*request))
-        self.relay.stall_after, self.relay.has_stalled = STALLS[turn.step["cancel"]], False
+        self.relay.stall_after = STALLS[turn.step["cancel"]]
+        self.relay.has_stalled = False
         with begin(*request):
             eventually(lambda: self.relay.has_stalled, what="the engine replies")
         self.relay.stall_after = None

@@ -51,8 +51,11 @@ def supported_flags():
 class Engine(Process):
     def __init__(self, files, settings):
         super().__init__(cwd=files)
-        self.files, self.settings, self.host = files, settings, own_host()
-        self.url, self.slot_dir = f"http://{self.host}:{PORT}", self.temporary_folder(in_memory=True)
+        self.files = files
+        self.settings = settings
+        self.host = own_host()
+        self.url = f"http://{self.host}:{PORT}"
+        self.slot_dir = self.temporary_folder(in_memory=True)
         self.kind = settings.get("kind", "plain")
         self.scales = None
         """Those of the adapters, if a client has changed them."""

@@ -9,7 +9,9 @@ from .turns import Turn
 
 def run_alone(files, settings, steps):
     """Returns each step with its turns. Where the engine refuses its flags or crashes, the sequence ends."""
-    done, turns, unverified = [], {}, []
+    done = []
+    turns = {}
+    unverified = []
 
     def verify():
         """Repeats requests without the cache, once it no longer matters that this changes the slots."""

@@ -41,7 +41,8 @@ class Exchange:
 
 class Relay:
     def __init__(self, host, port):
-        self.target, self.listener = (host, port), socket.create_server((own_host(), 0))
+        self.target = (host, port)
+        self.listener = socket.create_server((own_host(), 0))
         self.url = "http://{}:{}".format(*self.listener.getsockname())
         self.exchanges = []
         self.gate = threading.Lock()
@@ -65,7 +66,8 @@ class Relay:
             while data := (source := select.select([gateway, engine], [], [])[0][0]).recv(1 << 16):
                 if source is gateway:
                     if not exchange or exchange.reply:
-                        exchange, limit = Exchange(), self.stall_after
+                        exchange = Exchange()
+                        limit = self.stall_after
                         with contextlib.nullcontext() if data.startswith(WITHOUT_TASK) else self.gate:
                             self.exchanges.append(exchange)
                     exchange.request += data

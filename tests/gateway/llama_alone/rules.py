@@ -9,8 +9,11 @@ from testbed.sequences import Violation
 
 from . import flags
 
-MORE_WORK, STORED_MISS = "computes more than the engine alone", "misses what is stored"
-BLOCK, CHECKPOINT_SPACING, STATE_SPACING = 32, 68, 260
+MORE_WORK = "computes more than the engine alone"
+STORED_MISS = "misses what is stored"
+BLOCK = 32
+CHECKPOINT_SPACING = 68
+STATE_SPACING = 260
 CUT_WINDOW_DISTANCE = 0.005
 """A window that lacks a few tokens changes an answer by less than the tolerance."""
 IS_OLDEST = LLAMA_BUILD == "oldest"
@@ -30,7 +33,8 @@ def tolerance(turn):
 
 def distance(choice, right):
     """Returns the largest change of a log probability, up to the first token that differs."""
-    changes, length = [0], shared(choice.tokens, right.tokens) + 1
+    changes = [0]
+    length = shared(choice.tokens, right.tokens) + 1
     for ours, theirs in zip(choice.logprobs[:length], right.logprobs, strict=False):
         if ours and theirs:
             # A token that one list lacks is at most as likely as the last one in that list.
@@ -121,7 +125,9 @@ def cuts_windows(turn):
 
 class Judge:
     def __init__(self, counts):
-        self.counts, self.earlier, self.incomparable = counts, [], set()
+        self.counts = counts
+        self.earlier = []
+        self.incomparable = set()
         self.in_engine, self.saved = [], 0
         """The turns since the engine has started, and the tokens that KVKeep has saved them."""
         self.lost_hits = []
@@ -131,7 +137,8 @@ class Judge:
         is_unused = not any(each.generates for each in self.in_engine)
         precedes_probe = is_unused and any(turn.may_precede_probe for turn in turns)
         if step["do"] == "restart engine":
-            self.in_engine, self.saved = [], 0
+            self.in_engine = []
+            self.saved = 0
         elif step["do"] in ("ask together", "restart gateway") or precedes_probe:
             # The order of concurrent requests decides what the slots keep. A probe has to displace a prompt,
             # because the engine reveals its settings only by computing in a slot.
@@ -154,7 +161,8 @@ class Judge:
         self.lost_hits.append(violation)
 
     def check_answer(self, turn):
-        ours, alone = turn.behind, turn.alone
+        ours = turn.behind
+        alone = turn.alone
         self.counts[f"{turn.route} {'served' if alone.status == 200 else 'refused'}"] += 1
         is_as_good = ours.status in (200, alone.status) or alone.status >= 500
         self.require(is_as_good, "fails", turn, f"{ours.status} instead of {alone.status}: {ours.error}")
@@ -197,7 +205,8 @@ class Judge:
 
     def has_cut_window(self, turn):
         """Tells whether the engine alone has gone back within a prompt from its RAM, or the answer shows that."""
-        hit, served = turn.alone.cached, [each for each in self.in_engine if each.alone.generated]
+        hit = turn.alone.cached
+        served = [each for each in self.in_engine if each.alone.generated]
         keeps_one = turn.settings.get("--parallel", "1") == "1" and "--no-cache-idle-slots" not in turn.settings
         is_from_ram = keeps_one and turn.settings.get("--cache-ram") != "0" and longest(turn, served[-1:]) < hit
         is_cut = is_from_ram and all(len(each.prompt) + each.alone.generated - 1 != hit for each in served)
@@ -216,7 +225,10 @@ class Judge:
         return allowed
 
     def check_work(self, turn):
-        ours, alone, is_fair, allowed = turn.behind, turn.alone, self.is_fair(turn), self.allowed_excess(turn)
+        ours = turn.behind
+        alone = turn.alone
+        is_fair = self.is_fair(turn)
+        allowed = self.allowed_excess(turn)
         excess = ours.computed - (alone.computed if is_fair else ours.prompt_tokens)
         self.require(excess <= allowed, MORE_WORK, turn, f"{excess} more, {allowed} allowed")
         self.saved = max(0, self.saved + max(0, alone.computed - ours.computed) - max(0, excess))
@@ -228,7 +240,8 @@ class Judge:
     def stored(self, turn):
         """Returns the least hit that KVKeep owes. A state cannot be cut, so it serves where turns have ended or branched."""
         earlier = [each for each in self.earlier if is_storable(each) and identity(each) == identity(turn)]
-        prompts, ends = {each.prompt for each in earlier}, [held(each)[0][:-1] for each in earlier]
+        prompts = {each.prompt for each in earlier}
+        ends = [held(each)[0][:-1] for each in earlier]
         if not has_state(turn):
             return max((shared(turn.prompt, end) for end in ends), default=0) - BLOCK
         branches = set(map(commonprefix, itertools.combinations(prompts, 2))) - prompts

@@ -11,7 +11,8 @@ from . import api
 from .client import NO_REPLY, Reply, call
 from .flags import ADAPTERS
 
-ANSWER_TOKENS, LOGPROBS = 6, 4
+ANSWER_TOKENS = 6
+LOGPROBS = 4
 GREEDY = {"temperature": 0, "seed": 1}
 SPECIAL = {"<|im_start|>": chr(257), "<|im_end|>": chr(258)}
 
@@ -50,7 +51,8 @@ def messages_of(step, parent):
             return [*history, last | {"content": last["content"][: -len(words)] + words}]
         case "edit history":
             # The words decide which message loses which part.
-            draw, edited = random.Random(words), [*map(dict, parent.messages)]
+            draw = random.Random(words)
+            edited = [*map(dict, parent.messages)]
             message = draw.choice(edited)
             start = draw.randint(1, len(message["content"]))
             message["content"] = message["content"][:start] + message["content"][start + len(words) :]
@@ -62,13 +64,16 @@ class Turn:
     """A request, with the replies of the engine `alone`, of the same `uncached`, and of that `behind` the gateway."""
 
     def __init__(self, step, parent, engine):
-        self.step, self.parent = step, parent
+        self.step = step
+        self.parent = parent
         self.alone = self.uncached = self.behind = Reply(NO_REPLY, [])
         self.is_shifted = self.was_displaced = self.may_precede_probe = False
         self.stops = {}
         """Where the gateway has had the engine stop within the prompt, and the tokens computed to get there."""
-        self.settings, self.model = engine.settings, engine.model(self.step.get("model", 0))
-        self.messages, self.options = messages_of(self.step, self.parent), self.step.get("options", {})
+        self.settings = engine.settings
+        self.model = engine.model(self.step.get("model", 0))
+        self.messages = messages_of(self.step, self.parent)
+        self.options = self.step.get("options", {})
         self.has_image = any("image" in message for message in self.messages)
         self.route = api.CHAT if self.has_image else self.step.get("route", api.CHAT)
         if self.route == api.RESPONSES and any(message["role"] == "tool" for message in self.messages):
@@ -77,7 +82,8 @@ class Turn:
             self.route = api.CHAT  # The engine alone crashes, at once or some requests later.
         elif "embedding" in self.route and "--rerank" in self.settings:
             self.route = "/v1/rerank"  # Such an engine returns arbitrary values as embeddings.
-        self.is_direct, self.is_cancelled = self.route in api.DIRECT, "cancel" in self.step
+        self.is_direct = self.route in api.DIRECT
+        self.is_cancelled = "cancel" in self.step
         self.generates = self.route in (api.CHAT, api.COMPLETIONS, api.RESPONSES)
         self.tenant = ("direct" if self.is_direct else self.step.get("tenant", 0)) if "tenants" in self.settings else 0
         self.is_multiple = bool(self.step.get("form") == "list" or {"n", "n_cmpl"} & set(self.options))
@@ -100,7 +106,8 @@ class Turn:
 
     def for_engine(self):
         """Returns a path and a body. A response is a streamed chat for the engine, which stores no conversations."""
-        model, ids = {"model": self.model}, [*map(ord, self.prompt)]
+        model = {"model": self.model}
+        ids = [*map(ord, self.prompt)]
         match self.route:
             case api.CHAT:
                 return api.CHAT, self.chat()

@@ -136,7 +136,8 @@ impl Machine {
             (SessionCommand::Leave(leaving), Bug::LeaveChanged) => {
                 for one in leaving {
                     let now = sessions.get(&one.name)?;
-                    (one.revision, one.properties) = (now.revision(), Session::clone(now));
+                    one.revision = now.revision();
+                    one.properties = Session::clone(now);
                 }
             }
             _ => return None,

@@ -40,7 +40,8 @@ pub struct PeersCommand {
 pub async fn command(mut command: PeersCommand) -> anyhow::Result<bool> {
     if command.quick {
         let rounds = &mut command.rounds;
-        (rounds.rounds, rounds.window_ms) = (rounds.rounds.min(3), rounds.window_ms.min(300));
+        rounds.rounds = rounds.rounds.min(3);
+        rounds.window_ms = rounds.window_ms.min(300);
         // A round takes less than 10 s.
         rounds.max_seconds.get_or_insert(20);
         if command.only.is_empty() {
@@ -89,7 +90,8 @@ pub async fn command(mut command: PeersCommand) -> anyhow::Result<bool> {
 
 /// Computes the ratios between paths.
 fn compare(report: &mut Report) {
-    let (speed, time) = ("gb_per_s", "p50_us");
+    let speed = "gb_per_s";
+    let time = "p50_us";
     report.ratio("region_get x64", "mooncake_shm_agent get x64", speed);
     report.ratio("region_get", "shm_copy get", time);
     report.ratio("region_get", "mooncake_shm_agent get", speed);

@@ -85,7 +85,9 @@ pub(crate) fn blocks_of_call<D: PutData>(blocks: &[PutBlock<D>], hello: &Greetin
     const ENTRY_BYTES: usize = 48;
     /// Upper bound for a token id.
     const TOKEN_BYTES: usize = 5;
-    let (mut parts, mut runs, mut bytes) = (0, 0, 0);
+    let mut parts = 0;
+    let mut runs = 0;
+    let mut bytes = 0;
     let mut layouts = ValueLayouts::default();
     let fit = blocks.iter().take_while(|&block| {
         for part in &block.parts {

@@ -4,6 +4,8 @@
 //! ```text
 //! server <── registered route ──> chunk <── threads of the SDK, or the GPU ──> engine
 //! ```
+//!
+//! A put from the heap does not use [`transfer_chunks`], because it must store its chunks in the order of the prefix.
 
 use std::ops::Range;
 

@@ -108,9 +108,14 @@ impl<'a> PrefixLoader<'a> {
 
     fn load_part(&mut self, part: FoundPart) -> Result<()> {
         let meta = &mut self.meta;
-        (meta.id, meta.parent, meta.index, meta.version, meta.len) =
-            (part.id, part.parent, part.index, part.version, part.len);
-        (meta.durability, meta.retained_by, meta.lifetime) = (part.durability, part.retained_by, part.lifetime);
+        meta.id = part.id;
+        meta.parent = part.parent;
+        meta.index = part.index;
+        meta.version = part.version;
+        meta.len = part.len;
+        meta.durability = part.durability;
+        meta.retained_by = part.retained_by;
+        meta.lifetime = part.lifetime;
         match self.directory.load(meta, self.layout, part.place) {
             Ok(Inserted::Stored) => {}
             Err(error) if error.kind() == ErrorKind::Full => return Err(error),
@@ -167,8 +172,10 @@ impl<'a> PrefixLoader<'a> {
             e.set_resident(super::Level::Lower, true);
             e.set(DirectoryEntry::DURABLE, e.durability() == Durability::Durable);
             e.set_weight(Weight::new(directory.layouts.get(like.layout).rules.cost(e.index), Priority::Normal));
-            (e.accesses, e.eviction_class, e.uses, e.session) =
-                (like.accesses, like.eviction_class, like.uses, like.session);
+            e.accesses = like.accesses;
+            e.eviction_class = like.eviction_class;
+            e.uses = like.uses;
+            e.session = like.session;
             usage = usage.plus(e.usage());
             directory.layouts.enter(like.layout);
         }

@@ -85,7 +85,8 @@ impl SessionTable {
                 self.delete(&name, writes);
             } else if session.durability == Durability::Durable {
                 self.store_head(&name, writes, |session| {
-                    (session.durability, session.residence.blocks_left) = (Durability::Cached, true);
+                    session.durability = Durability::Cached;
+                    session.residence.blocks_left = true;
                 });
             } else {
                 continue;

@@ -69,7 +69,8 @@ async fn verify_objects(tier: &ArchiveTier, after: &str, until: Instant) -> Resu
     let mut _hold = None;
     if let Some(folder) = last.map(|name| name.copy.scope()) {
         _hold = Some(continued(until, tier.archive.refresh(folder, Urgency::Operator)).await?);
-        (page.folders, page.next) = (vec![folder], Some(folder));
+        page.folders = vec![folder];
+        page.next = Some(folder);
     } else {
         page = continued(until, tier.read_page(None, page_token(after)?, VERIFIED_OBJECTS, last_start)).await?;
     }

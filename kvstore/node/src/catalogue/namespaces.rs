@@ -70,7 +70,8 @@ impl Namespaces {
     ) -> Result<NamespaceRegistration> {
         // During a rolling upgrade, a namespace gets the digests that the older nodes compute.
         let all_are_new = self.cluster.as_ref().map_or(Ok(()), |cluster| cluster.check_commands(2));
-        let (short_digests, is_near) = (all_are_new.is_ok(), layout.near_row_values > 0);
+        let short_digests = all_are_new.is_ok();
+        let is_near = layout.near_row_values > 0;
         let command =
             CatalogueCommand::RegisterNamespace { tenant: caller.tenant, name, layout, weights_id, short_digests };
         if is_near && !self.catalogue.has_effect_of(&command) {

@@ -125,7 +125,8 @@ impl PrefixSearch<'_> {
                 if start <= prefix.blocks && end > prefix.blocks {
                     let bytes = answer.estimate.map_or(0, |estimate| estimate.bytes);
                     prefix.bytes += bytes / (end - start) as u64 * (end - prefix.blocks) as u64;
-                    (prefix.blocks, prefix.reason) = (end, convert::reason_opt_from_proto(answer.reason));
+                    prefix.blocks = end;
+                    prefix.reason = convert::reason_opt_from_proto(answer.reason);
                     prefix.holders.push(member);
                 }
             }
@@ -237,7 +238,8 @@ impl PrefixSearch<'_> {
             Ok(()) => prefix.lease = Some((id, self.found.lease.map_or(ttl, |(_, left)| left.min(ttl)))),
             Err(unused) => {
                 self.remote.release(vec![unused]);
-                (prefix.blocks, prefix.bytes) = (self.found.outcome.prefix_blocks as usize, 0);
+                prefix.blocks = self.found.outcome.prefix_blocks as usize;
+                prefix.bytes = 0;
             }
         }
         prefix

@@ -132,7 +132,8 @@ fn add_prefix(store: &BlockStore, namespace: &NamespaceRecord, number: u32, at: 
             directory.insert(&meta, &namespace.layout, at, &RequestInfo::NONE, Instant(0))?;
             parts.push(meta.id);
         }
-        (meta.parent, meta.index) = (Some(digest), meta.index + 1);
+        meta.parent = Some(digest);
+        meta.index += 1;
     }
     Ok(parts)
 }

@@ -67,7 +67,8 @@ impl SummingLoop {
                     return unsafe { self.chunks(access, to, from, range.len(), [crc], &mut peaks) }[0];
                 }
                 // SAFETY: the same for all these chunks.
-                (ahead, next) = (unsafe { self.chunks(access, to, from, SUM_CHUNK_BYTES, [0; RANGES], &mut peaks) }, 0);
+                ahead = unsafe { self.chunks(access, to, from, SUM_CHUNK_BYTES, [0; RANGES], &mut peaks) };
+                next = 0;
             }
             next += 1;
             ahead[next - 1]

@@ -52,7 +52,8 @@ impl Dashboard {
         let [top, body, bottom] = Layout::vertical(heights).areas(frame.area());
         let page = page(state, body.width, if body.height >= HIGH { 3 } else { 1 });
         let hidden = page.height().saturating_sub(body.height);
-        (self.first_line, self.visible_lines) = (self.first_line.min(hidden), body.height);
+        self.first_line = self.first_line.min(hidden);
+        self.visible_lines = body.height;
         page.show(self.first_line, body, frame.buffer_mut());
 
         let serving = activity(&state.shown["state"]);

@@ -43,7 +43,8 @@ pub fn percentile_us(durations: &RequestDurations, share: f64) -> Option<u64> {
         if left <= count {
             return Some(lower + (upper.saturating_sub(lower) as f64 * left / count).round() as u64);
         }
-        (left, lower) = (left - count, *upper);
+        left -= count;
+        lower = *upper;
     }
     Some(lower)
 }

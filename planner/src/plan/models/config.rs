@@ -75,7 +75,8 @@ impl ModelConfig {
                         inner.extend(fields.remove_entry(shared));
                     }
                 }
-                (fields, is_nested) = (inner, true);
+                fields = inner;
+                is_nested = true;
             }
         }
         for (outer, inner) in fields.clone().iter().filter(|(name, _)| !KNOWN.names.contains_key(*name)) {

@@ -113,7 +113,9 @@ class Probe:
             self.skip(f"the probe was lost {_TRIES} times")
             return
         self._tries += 1
-        self._state, self._since, self._request_id = _State.COMPUTING, time.monotonic(), f"{self._prefix}-{self._tries}"
+        self._state = _State.COMPUTING
+        self._since = time.monotonic()
+        self._request_id = f"{self._prefix}-{self._tries}"
         self._add_request(self._request_id)
 
     def _add_request(self, request_id: str) -> None:
@@ -154,7 +156,8 @@ class Probe:
     def compare(self, computed: Sketch) -> None:
         """Takes the probe's KV cache. Never waits."""
         if self._state in (_State.DUE, _State.COMPUTING):
-            self._state, self._since = _State.COMPARING, time.monotonic()
+            self._state = _State.COMPARING
+            self._since = time.monotonic()
             threading.Thread(target=self._compare, args=(computed,), name="kvkeep-probe", daemon=True).start()
 
     def cancel(self) -> None:

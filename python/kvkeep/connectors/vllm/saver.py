@@ -46,7 +46,8 @@ class Saver:
 
     def begin_planned(self) -> list[Save]:
         """Returns the saves for the step that is being built."""
-        planned, self._planned = self._planned, []
+        planned = self._planned
+        self._planned = []
         for state, save in planned:
             self._saves.begin(save, state, hold=state.hands_over and self._binding.is_ready)
         self._saves.release_ended()
@@ -54,7 +55,8 @@ class Saver:
 
     def release_blocks(self) -> None:
         """Gives up the saves of ended requests that no step has begun yet."""
-        planned, self._planned = self._planned, []
+        planned = self._planned
+        self._planned = []
         for state, save in planned:
             self.end(Ended(save, state, 0, abandoned=True, is_repeated=False))
         self._saves.release_all()

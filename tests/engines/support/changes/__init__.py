@@ -15,7 +15,9 @@ import kvkeep
 from harness import Server
 from testbed import ROOT
 
-HIT, MISS, WRONG = "hit", "miss", "wrong"
+HIT = "hit"
+MISS = "miss"
+WRONG = "wrong"
 WARNED = "miss, warning"
 """A miss with the right tokens, and a warning that the comparison failed."""
 NOTICED = "noticed later"

@@ -29,8 +29,11 @@ def change_rows(model: Path, token_ids: list[int]) -> None:
 def write_adapter(folder: Path, seed: int, small: dict = CONFIGURATIONS["small"]) -> Path:
     """Writes a LoRA adapter for the keys and values of `small`, in PEFT's format."""
     folder.mkdir(exist_ok=True)
-    rank, numbers = 8, torch.Generator().manual_seed(seed)
-    width, targets, weights = small["hidden_size"], ["k_proj", "v_proj"], {}
+    rank = 8
+    numbers = torch.Generator().manual_seed(seed)
+    width = small["hidden_size"]
+    targets = ["k_proj", "v_proj"]
+    weights = {}
     for layer in range(small["num_hidden_layers"]):
         for target in targets:
             module = f"base_model.model.model.layers.{layer}.self_attn.{target}"

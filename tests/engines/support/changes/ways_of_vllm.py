@@ -33,4 +33,6 @@ def _with_files(bench, log, **settings):
     return QuickEngine(log, offloading({"type": "fs", "root_dir": str(bench.folder / "files")}), **settings)
 
 
-CONNECTOR, TIER, FILES = Way(_with_connector), Way(_with_tier), Way(_with_files, is_kvkeep=False)
+CONNECTOR = Way(_with_connector)
+TIER = Way(_with_tier)
+FILES = Way(_with_files, is_kvkeep=False)

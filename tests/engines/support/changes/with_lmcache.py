@@ -111,5 +111,6 @@ def _alone(bench, log, **settings):
     return engine(bench, log, connector=THEIRS, l2=files, **settings)
 
 
-WAY, ALONE = _WithLMCache(engine), _WithLMCache(_alone, is_kvkeep=False)
+WAY = _WithLMCache(engine)
+ALONE = _WithLMCache(_alone, is_kvkeep=False)
 TRIALS = WAY.trials()

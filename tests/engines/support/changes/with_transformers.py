@@ -189,9 +189,11 @@ def image(bench):
 
 @torch.no_grad()
 def fork(bench):
-    model, context = load(), multiprocessing.get_context("fork")
+    model = load()
+    context = multiprocessing.get_context("fork")
     prompts = [torch.tensor([prompt(seed, 1025)]) for seed in (1, 2)]
-    results, together = context.Queue(), context.Barrier(len(prompts))
+    results = context.Queue()
+    together = context.Barrier(len(prompts))
 
     def work(ids, right):
         # The parent's threads of OpenMP do not exist here.

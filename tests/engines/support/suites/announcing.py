@@ -29,8 +29,12 @@ class Host(contextlib.ExitStack):
 
     def __init__(self, spacing=PLAIN, tail=b""):
         super().__init__()
-        self.spacing, self.tail, self.has_ended, name = spacing, tail, False, uuid.uuid4().hex
-        client, tokens = kvkeep.Client(os.environ["KVKEEP_TEST_ENDPOINT"]), spacing.block_tokens
+        self.spacing = spacing
+        self.tail = tail
+        self.has_ended = False
+        name = uuid.uuid4().hex
+        client = kvkeep.Client(os.environ["KVKEEP_TEST_ENDPOINT"])
+        tokens = spacing.block_tokens
         layout = kvkeep.KvLayout(
             name,
             [kvkeep.Group(tokens, 8)],
@@ -53,14 +57,17 @@ class Host(contextlib.ExitStack):
         self.batches = []
 
     def start(self, locality=None):
-        engine, residence = SimpleNamespace(event_publisher=lambda: self.publisher), residence_of(locality)
+        engine = SimpleNamespace(event_publisher=lambda: self.publisher)
+        residence = residence_of(locality)
         self.announcer = Announcer(engine, self.binding, self.spacing, 0, residence, lambda: self.has_ended)
         self.callback(self.announcer.close)
 
     def request(self, token_ids, adapter=None):
         """Returns a request that has computed these tokens."""
         request = Request("request", [*token_ids, 0], SamplingParams(), None, lora_request=adapter)
-        request.num_computed_tokens, digest, step = len(token_ids), hashlib.sha256(), self.spacing.hash_tokens
+        request.num_computed_tokens = len(token_ids)
+        digest = hashlib.sha256()
+        step = self.spacing.hash_tokens
         for end in range(step, len(token_ids) + 1, step):
             digest.update(repr(list(token_ids[end - step : end])).encode())
             request.block_hashes.append(digest.digest())
@@ -79,7 +86,8 @@ class Host(contextlib.ExitStack):
 
     def receive(self, blocks):
         """Returns the next events, which must name this many stored blocks."""
-        events, left = [], blocks * self.spacing.hashes_per_block
+        events = []
+        left = blocks * self.spacing.hashes_per_block
         while left > 0:
             wait_until(lambda: self.router.poll(100), 30, f"the router receives {left} more hashes")
             payload = self.router.recv_multipart()[-1]

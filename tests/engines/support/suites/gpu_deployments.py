@@ -14,10 +14,12 @@ from vllm.v1.core import single_type_kv_cache_manager as managers
 from vllm.v1.kv_cache_interface import AttentionSpec, MambaSpec, MLAAttentionSpec
 from vllm.v1.kv_cache_layout import KVCacheLayout
 
-ENDPOINT, LENGTH = os.environ["KVKEEP_TEST_ENDPOINT"], 1100
+ENDPOINT = os.environ["KVKEEP_TEST_ENDPOINT"]
+LENGTH = 1100
 PATIENT = {f"max_{call}_seconds": 30 for call in ("lookup", "load", "save")} | {"prefill_us_per_token": 100_000}
 """The test driver pauses before each copy, and nothing computes."""
-full, ring = managers.FullAttentionManager.layer_config, managers.CircularBufferManager.layer_config
+full = managers.FullAttentionManager.layer_config
+ring = managers.CircularBufferManager.layer_config
 
 
 def window(spec, tokens, **more):
@@ -33,7 +35,8 @@ def latent(block, size=64, dtype=torch.bfloat16, **more):
 
 
 def state(like):
-    shapes, dtypes = ((3, 96), (2, 16, 16)), (torch.bfloat16, torch.float32)
+    shapes = ((3, 96), (2, 16, 16))
+    dtypes = (torch.bfloat16, torch.float32)
     spec = MambaSpec(block_size=like.block_size, shapes=shapes, dtypes=dtypes, page_size_padded=like.page_size_bytes)
     return managers.MambaManager.layer_config(spec, enable_prefix_caching=True)
 
@@ -48,7 +51,8 @@ def deepseek_v4(**replay):
     return [*compressed, indexer, recent, recent, *compressors]
 
 
-PLAIN, PACKED = [full(heads())] * 4, {"layout": "BLHNC", "blocks": 600}
+PLAIN = [full(heads())] * 4
+PACKED = {"layout": "BLHNC", "blocks": 600}
 HYBRID = [*[state(heads(128))] * 3, full(heads(128))] * 2
 DEPLOYMENTS = {
     **{f"layout {layout.name}": ([PLAIN], {"layout": layout.name}, 1088) for layout in KVCacheLayout},
@@ -97,7 +101,8 @@ def test_every_byte_comes_back_after_a_restart(name):
 def test_checkpoints_are_where_prompts_branch_and_where_answers_end(name):
     stages, settings, _ = DEPLOYMENTS[name]
     questions = [prompt(1, 260) + prompt(seed, 740) for seed in (2, 3, 4)]
-    next_turn, cached = [*questions[0], *[7] * 36, *prompt(5, 20)], []
+    next_turn = [*questions[0], *[7] * 36, *prompt(5, 20)]
+    cached = []
     with start(connector(ENDPOINT, namespace=f"checkpoints {name}", **PATIENT), stages, **settings) as engine:
         for each, tokens in zip([*questions, next_turn], [36, 1, 1, 1], strict=True):
             cached += engine.generate([each], tokens)
@@ -116,7 +121,8 @@ def test_pipelines_that_divide_their_layers_differently_share_no_namespace():
 
 def test_a_block_is_not_zeroed_while_it_is_saved():
     """The pool has room for one prompt, so each request gets the blocks of the one before."""
-    stages, prompts = DEPLOYMENTS["sparse MLA"][0], [prompt(seed, LENGTH) for seed in range(10)]
+    stages = DEPLOYMENTS["sparse MLA"][0]
+    prompts = [prompt(seed, LENGTH) for seed in range(10)]
     transfer = connector(ENDPOINT, namespace="zeroed", **PATIENT)
     with start(transfer, stages, blocks=21) as engine:
         assert engine.core.scheduler.needs_kv_cache_zeroing

@@ -46,7 +46,9 @@ class Worker:
     """A worker and its model runner."""
 
     def __init__(self, engine: ModellessEngine, vllm_config: configs.VllmConfig, rank: int):
-        self.engine, self.vllm_config, self.model_runner = engine, copy.copy(vllm_config), self
+        self.engine = engine
+        self.vllm_config = copy.copy(vllm_config)
+        self.model_runner = self
         self.vllm_config.parallel_config = parallel = copy.copy(vllm_config.parallel_config)
         self.vllm_config.compilation_config = copy.copy(vllm_config.compilation_config)
         self.vllm_config.compilation_config.static_forward_context = {}
@@ -110,9 +112,12 @@ class Worker:
         return output
 
     def _compute(self, name: str, count: int) -> list[int]:
-        scheduler, dcp = self.engine.core.scheduler, self.vllm_config.parallel_config.decode_context_parallel_size
-        request, tables = scheduler.requests[name], scheduler.kv_cache_manager.get_block_ids(name)
-        end, tokens = request.num_computed_tokens, [*request.prompt_token_ids, *[GENERATED] * request.max_tokens]
+        scheduler = self.engine.core.scheduler
+        dcp = self.vllm_config.parallel_config.decode_context_parallel_size
+        request = scheduler.requests[name]
+        tables = scheduler.kv_cache_manager.get_block_ids(name)
+        end = request.num_computed_tokens
+        tokens = [*request.prompt_token_ids, *[GENERATED] * request.max_tokens]
         start = end - count
         is_first = self.engine.cached.setdefault(name, start) == start
         if is_first and start:
@@ -124,7 +129,8 @@ class Worker:
                 continue
             size = group.block_size * (dcp if group.dcp_sharded else 1)
             if isinstance(manager, MambaManager):
-                read, written = {(start - 1) // size: start} if start else {}, {(end - 1) // size: end}
+                read = {(start - 1) // size: start} if start else {}
+                written = {(end - 1) // size: end}
                 if (checkpoint := manager._checkpoints.get(name)) and start < checkpoint[0] < end:
                     written[checkpoint[1]] = checkpoint[0]
             else:
@@ -148,12 +154,14 @@ class Worker:
 
     def _contents(self, group: KVCacheGroup, block: int, tokens: list[int]) -> Iterator[tuple[torch.Tensor, ...]]:
         """Returns, for each layer, the memory of a block and its bytes after these tokens."""
-        parallel, prefix = self.vllm_config.parallel_config, hash(tuple(tokens))
+        parallel = self.vllm_config.parallel_config
+        prefix = hash(tuple(tokens))
         is_sharded = parallel.decode_context_parallel_size * parallel.prefill_context_parallel_size > 1
         for layer, spec in group.kv_cache_specs.items():
             owner = 0 if getattr(spec, "max_tp_shards", None) == 1 and not is_sharded else parallel.rank
             seed = hashlib.blake2b(f"{layer} {owner} {prefix}".encode(), digest_size=7).digest()
-            memory, numbers = self._block(layer, block), torch.Generator().manual_seed(int.from_bytes(seed))
+            memory = self._block(layer, block)
+            numbers = torch.Generator().manual_seed(int.from_bytes(seed))
             # Bytes below 64 form finite numbers of every type, which the probe needs.
             yield memory, torch.randint(1, 64, memory.shape, dtype=torch.uint8, generator=numbers)
 
@@ -218,23 +226,34 @@ class ModellessEngine:
     ):
         """`stages`: vLLM's configurations of the layers, by name, for each pipeline stage. `split`: blocks of the
         kernel in one block. `has_segments`: each layer has its own allocation, as in vLLM's extensible KV cache."""
-        self.stages, self.layout, self.split, self.has_segments = stages, layout, split, has_segments
-        self.cached, self.compared_bytes = {}, 0
+        self.stages = stages
+        self.layout = layout
+        self.split = split
+        self.has_segments = has_segments
+        self.cached = {}
+        self.compared_bytes = 0
         config = configs.VllmConfig(
             model_config=configs.ModelConfig(str(MODELS / "small"), max_model_len=length, skip_tokenizer_init=True),
             scheduler_config=configs.SchedulerConfig(length, False, max_num_batched_tokens=512, max_num_seqs=2),
             kv_transfer_config=configs.KVTransferConfig(**transfer),
             device_config=configs.DeviceConfig("cpu"),
         )
-        config.device_config.device_type, config.scheduler_config.async_scheduling = "cuda", True
-        cache, parallel = config.cache_config, config.parallel_config
+        config.device_config.device_type = "cuda"
+        config.scheduler_config.async_scheduling = True
+        cache = config.cache_config
+        parallel = config.parallel_config
         cache.block_size = max(layer.spec.block_size for stage in stages for layer in stage.values())
-        cache.mamba_block_size, cache.num_gpu_blocks_override = cache.block_size, blocks
-        cache.enable_extensible_kv_cache, cache.kv_cache_layout = False, None
-        cache.cache_dtype, cache.prefix_match_unit = cache_dtype, prefix_match_unit
+        cache.mamba_block_size = cache.block_size
+        cache.num_gpu_blocks_override = blocks
+        cache.enable_extensible_kv_cache = False
+        cache.kv_cache_layout = None
+        cache.cache_dtype = cache_dtype
+        cache.prefix_match_unit = prefix_match_unit
         config.scheduler_config.disable_hybrid_kv_cache_manager = not has_hybrid_manager
-        parallel.tensor_parallel_size, parallel.pipeline_parallel_size = tp, len(stages)
-        parallel.decode_context_parallel_size, parallel.prefill_context_parallel_size = dcp, pcp
+        parallel.tensor_parallel_size = tp
+        parallel.pipeline_parallel_size = len(stages)
+        parallel.decode_context_parallel_size = dcp
+        parallel.prefill_context_parallel_size = pcp
         parallel.world_size = tp * pcp * len(stages)
         config.modelless_engine = self
         self.core = EngineCore(config, WorkersInProcess, False)

@@ -60,7 +60,8 @@ RECIPES = {
     "thinkingmachines/Inkling-2-Small-MXFP8": "Inkling 2",
 }
 FP8 = {"dtype": uint8, "kv_quant_mode": KVQuantMode.FP8_PER_TENSOR}
-SPARSE, INDEXER = {"cache_role": SparseCacheRole.SPARSE}, {"cache_role": SparseCacheRole.INDEXER}
+SPARSE = {"cache_role": SparseCacheRole.SPARSE}
+INDEXER = {"cache_role": SparseCacheRole.INDEXER}
 
 
 def gqa(block=16, count=1, size=128, **more):
@@ -105,7 +106,8 @@ def windowed(spec, tokens):
 def qwen4():
     attention = gqa(256, size=256, **SPARSE)
     pooled = replace(latent(256, 128, tokens_per_state=4, **INDEXER), max_tp_shards=None)
-    sides, only_convolution = [full(pooled), ring(keys(8, 140))], {"shapes": ((12, 96),), "dtypes": (bfloat16,)}
+    sides = [full(pooled), ring(keys(8, 140))]
+    only_convolution = {"shapes": ((12, 96),), "dtypes": (bfloat16,)}
     embedding = recurrent(attention, Recurrence.SHORT_CONV, 256, 3, tp_replicated=True, **only_convolution)
     return [embedding, *hybrid(attention, 256, drafted=3), *sides, *map(draft, [full(attention), *sides])]
 
@@ -141,7 +143,8 @@ def deepseek(block, record, **more):
 def deepseek_v4():
     page = {"alignment": 576}
     compressed = [full(deepseek(256, 584, tokens_per_state=ratio, **page)) for ratio in (4, 128)]
-    index, recent = full(latent(256, 132, uint8, tokens_per_state=4, **page)), window(deepseek(64, 584, **page), 128)
+    index = full(latent(256, 132, uint8, tokens_per_state=4, **page))
+    recent = window(deepseek(64, 584, **page), 128)
     sizes = ((4, 2048, 8), (4, 512, 8), (8, 1024, 128))
     compressors = [window(latent(block, size, float32, **page), tokens) for block, size, tokens in sizes]
     return [*compressed, index, recent, recent, *compressors, draft(recent)]

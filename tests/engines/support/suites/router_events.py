@@ -16,13 +16,15 @@ from vllm.v1.core.kv_cache_utils import maybe_convert_block_hash
 
 
 def removed(host, request, first, end, **more):
-    every, each = host.spacing.event_tokens // host.spacing.hash_tokens, host.spacing.hashes_per_block
+    every = host.spacing.event_tokens // host.spacing.hash_tokens
+    each = host.spacing.hashes_per_block
     hashes = request.block_hashes[every - 1 :: every][first * each : end * each]
     return BlockRemoved(list(map(maybe_convert_block_hash, hashes)), "STORAGE", host.spacing.group, **more)
 
 
 def stored(host, request, first, end, **more):
-    spacing, adapter = host.spacing, request.lora_request
+    spacing = host.spacing
+    adapter = request.lora_request
     return BlockStored(
         block_hashes=removed(host, request, first, end).block_hashes,
         parent_block_hash=removed(host, request, 0, first).block_hashes[-1] if first else None,
@@ -72,7 +74,8 @@ def test_blocks_are_announced_repeated_and_withdrawn(monkeypatch, spacing, int_h
 
 
 def test_a_long_prompt_reaches_the_publisher_encoded_and_in_small_batches(host):
-    kinds, publish = set(), host.publisher.publish
+    kinds = set()
+    publish = host.publisher.publish
     host.publisher.publish = lambda batch: (kinds.add(type(batch.events)), publish(batch))
     start_with(host, host.request(range(40_000)))
     assert [each for event in host.receive(2500) for each in event.token_ids] == list(range(40_000))
@@ -101,8 +104,12 @@ def test_two_announcers_share_a_publisher(host):
 
 def test_late_blocks_are_announced_although_their_request_is_freed(host):
     request = start_with(host, host.request(range(16 * 36)), blocks=34)
-    keys, late = host.keys(request), [stored(host, request, block, block + 1) for block in (34, 35)]
-    hashes, token_ids, unshared, request = request.block_hashes, request._all_token_ids, [], weakref.ref(request)
+    keys = host.keys(request)
+    late = [stored(host, request, block, block + 1) for block in (34, 35)]
+    hashes = request.block_hashes
+    token_ids = request._all_token_ids
+    unshared = []
+    request = weakref.ref(request)
     host.receive(34)
     gc.collect()
     assert request() is None
@@ -142,19 +149,22 @@ def test_the_oldest_unsaved_requests_give_way_at_64_mib():
 
 def segment(request, first, end):
     """Returns the fields that release 0.3 stores."""
-    hashes, token_ids = request.block_hashes, request.all_token_ids[16 * first : 16 * end]
+    hashes = request.block_hashes
+    token_ids = request.all_token_ids[16 * first : 16 * end]
     return [first, hashes[first - 1] if first else None, hashes[first:end], token_ids, b"", None, None]
 
 
 def test_segments_are_written_as_by_release_0_3(host):
-    request, buffer = start_with(host, host.request(range(16 * 18))), bytearray(4096)
+    request = start_with(host, host.request(range(16 * 18)))
+    buffer = bytearray(4096)
     host.receive(18)
     [length] = host.segments.get_into(host.keys(request)[-1:], [buffer]).lengths
     assert buffer[:length] == msgspec.msgpack.encode(segment(request, 16, 18))
 
 
 def test_segments_of_release_0_3_are_read_and_malformed_ones_skipped(host):
-    request, other = host.request(range(32)), host.request(range(1, 33))
+    request = host.request(range(32))
+    other = host.request(range(1, 33))
     fields = segment(other, 0, 2)
     changes = [
         (0, -1),

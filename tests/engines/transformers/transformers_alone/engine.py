@@ -48,11 +48,13 @@ class _Pipeline(transformers.TextGenerationPipeline):
 
 class Engine:
     def __init__(self, kind):
-        self.kind, self.model = kind, models.build(kind)
+        self.kind = kind
+        self.model = models.build(kind)
         self.plain = self.model.get_base_model() if kind == "lora" else self.model
         self._defaults = copy.deepcopy(self.plain.generation_config)
         self._pipeline = _Pipeline(self.model, models.tokenizer(), device="cpu")
-        self._outcome, self._passes_left = Outcome(), 0
+        self._outcome = Outcome()
+        self._passes_left = 0
         layers = next(m for m in self.plain.get_decoder().modules() if isinstance(m, torch.nn.ModuleList))
         layers[-1].register_forward_pre_hook(self._count)
 
@@ -106,7 +108,8 @@ class Engine:
             outcome.error = error
             # transformers does not undo `assistant_early_exit` after an exception.
             self.plain.config.get_text_config().num_hidden_layers = 2
-        self._outcome, self._passes_left = Outcome(), 0
+        self._outcome = Outcome()
+        self._passes_left = 0
         return outcome
 
     def _configured(self, given):

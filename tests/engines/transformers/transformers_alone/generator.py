@@ -71,7 +71,8 @@ def draw(seed):
             while name:
                 steps.append(Option(name, rng.randrange(6)))
                 name = options.NEEDS.get(name)
-        tenant, cancel = pick({0: 9, 1: 1}), pick({0: 20, 1: 1, 3: 1})
+        tenant = pick({0: 9, 1: 1})
+        cancel = pick({0: 20, 1: 1, 3: 1})
         steps.append(Request(call, pick(PROMPTS), rng.randrange(1000), tenant, pick(BATCHES), pick(CACHES), cancel))
         if event := pick(EVENTS):
             steps.append(event)

@@ -24,7 +24,8 @@ _PATIENT = {"deadline": 120, "liveness_timeout": 120, "lease_seconds": 120}
 
 @torch.no_grad()
 def run(server, counts, settings, steps):
-    sequence, chosen = _Sequence(server, counts, **_DEFAULTS | dict(settings)), {}
+    sequence = _Sequence(server, counts, **_DEFAULTS | dict(settings))
+    chosen = {}
     try:
         for step in steps:
             if isinstance(step, generator.Option):
@@ -66,12 +67,18 @@ def _can_agree_by_chance(call, cold, cached):
 
 class _Sequence:
     def __init__(self, server, counts, model, block_tokens, store_of, session):
-        self._server, self._counts, self._kind, self._block = server, counts, model, block_tokens
+        self._server = server
+        self._counts = counts
+        self._kind = model
+        self._block = block_tokens
         self._kept, self._alone = engine.pair(model)
         # A store of a configuration refuses M-RoPE.
         self._sees_model = store_of == "model" or model == "m-rope"
-        self._name, self._has_session = f"run-{next(_RUNS)}", session
-        self._stores, self._last, self._conversations = {}, {}, []
+        self._name = f"run-{next(_RUNS)}"
+        self._has_session = session
+        self._stores = {}
+        self._last = {}
+        self._conversations = []
         self._saved = defaultdict(list)
 
     def close(self):
@@ -93,15 +100,18 @@ class _Sequence:
 
     def _store(self, tenant):
         if tenant not in self._stores:
-            given, how = self._kept.model, {"salt": f"{self._name}-{tenant}", "block_tokens": self._block} | _PATIENT
+            given = self._kept.model
+            how = {"salt": f"{self._name}-{tenant}", "block_tokens": self._block} | _PATIENT
             if not self._sees_model:
-                given, how = self._kept.plain.config, how | {"weights_id": self._kind, "dtype": torch.float32}
+                given = self._kept.plain.config
+                how = how | {"weights_id": self._kind, "dtype": torch.float32}
             self._stores[tenant] = PrefixStore(given, self._server.endpoint, **how)
             assert self._stores[tenant].namespace.ready(120)
         return self._stores[tenant]
 
     def _call(self, request, chosen, image):
-        is_pipeline, kind = "pipeline" in request.call, request.call
+        is_pipeline = "pipeline" in request.call
+        kind = request.call
         # A caller that leaves out the cached tokens must not pad before them.
         if kind in _CONTINUING and request.batch:
             request = request._replace(batch="same length")
@@ -120,9 +130,13 @@ class _Sequence:
         return engine.Call(kind, rows, inputs, given)
 
     def request(self, request, chosen):
-        tenant, image = request.tenant, int(request.seed % 8 == 0)
-        store, call = self._store(tenant), self._call(request, chosen, image)
-        ids, fed, cached = call.rows[0], call, 0
+        tenant = request.tenant
+        image = int(request.seed % 8 == 0)
+        store = self._store(tenant)
+        call = self._call(request, chosen, image)
+        ids = call.rows[0]
+        fed = call
+        cached = 0
         is_forward = call.kind.startswith("forward")
         is_own = request.cache == "own" and self._sees_model and call.kind == "forward all"
         if is_own:

@@ -9,7 +9,8 @@ from .kinds import KINDS
 
 SEEDS_OF_AN_ENGINE = 8
 """Consecutive seeds share the engines, which take longer to start than a sequence to run."""
-MAX_PROMPT, MAX_LENGTH = 640, 1024
+MAX_PROMPT = 640
+MAX_LENGTH = 1024
 _OF_THE_PREFIX = ("cache_salt", "lora_request", "mm_features", "prompt_embeds", "prompt_is_token_ids")
 
 
@@ -17,7 +18,8 @@ def engine_of(seed):
     """Returns the kind of model, and engine arguments as pairs."""
     number = (seed - 1) // SEEDS_OF_AN_ENGINE
     random = Random(f"engine {number}")
-    kind, arguments = list(KINDS)[number % len(KINDS)], _some(random, options.ENGINE, 0.25)
+    kind = list(KINDS)[number % len(KINDS)]
+    arguments = _some(random, options.ENGINE, 0.25)
     if "mamba_cache_mode" in KINDS[kind][1]:
         # With recurrent state, speculation needs a Triton kernel.
         arguments.pop("speculative_config", None)
@@ -32,7 +34,8 @@ def engine_of(seed):
 
 def steps_of(seed, arguments):
     """`arguments`: all those of the engine."""
-    random, steps = Random(seed), []
+    random = Random(seed)
+    steps = []
     for action in random.choices(["serve", "forget", "interrupt", "control", "restart"], [28, 18, 5, 2, 0.8], k=15):
         if action == "serve":
             requests = [_request(random, arguments) for _ in range(random.choice([1, 1, 1, 3]))]
@@ -73,8 +76,10 @@ def transfer_params(request):
 
 def resolve(drawn, history):
     """Returns a request for `in_engine.serve`. `history`: earlier ones, each with its answer."""
-    request, tokens = dict(drawn), []
-    (number, part), text = request.pop("follows"), prompt(*request.pop("text"))
+    request = dict(drawn)
+    tokens = []
+    (number, part) = request.pop("follows")
+    text = prompt(*request.pop("text"))
     if history and part:
         earlier, answer = history[number % len(history)]
         tokens = earlier["tokens"] + answer if part == "answer" else earlier["tokens"][:part]

@@ -64,7 +64,9 @@ def wait_for_the_server():
     from kvkeep.connectors.vllm.media import Media
     from kvkeep.connectors.vllm.worker import LOADS, SAVES, WorkerSide
 
-    ask, results, client = Lookups.ask, WorkerSide.results, kvkeep.Client
+    ask = Lookups.ask
+    results = WorkerSide.results
+    client = kvkeep.Client
 
     def waiting_for(is_reading):
         def wait_for_digest(*arguments):
@@ -87,11 +89,14 @@ def wait_for_the_server():
             worker._collect_puts(worker._wait(SAVES, True))
         return results(worker, *arguments)
 
-    Lookups.ask, WorkerSide.results = ask_and_wait, wait_for_results
+    Lookups.ask = ask_and_wait
+    WorkerSide.results = wait_for_results
     Adapters.is_worth_waiting = waiting_for(Adapters.is_worth_waiting)
     Media.is_pending = property(waiting_for(Media.is_pending.fget))
     # Clocks would decide in which step a lookup begins, and for how many steps a request waits for an idle session.
-    scheduler._ASKING_SECONDS, lookups.REFRESH, lookups.ANSWER_KEPT = math.inf, math.inf, 60
+    scheduler._ASKING_SECONDS = math.inf
+    lookups.REFRESH = math.inf
+    lookups.ANSWER_KEPT = 60
     lookups.Recalls.begin = lambda *_: None
     kvkeep.Client = lambda *arguments, **more: client(*arguments, **more | {"liveness_timeout": 60})
 
@@ -196,8 +201,11 @@ def control(llm, method, arguments):
 def serve(llm, requests, interruption=None, steps=0, position=0):
     """Adds the requests at once, and returns the answers of each. `interruption` is "abort" or the arguments of
     `control`, and comes after so many `steps` and tokens. Its position and its result are returned too."""
-    engine, scheduler = llm.llm_engine, _scheduler(llm)
-    by_client, by_id, interrupted = {}, {}, None
+    engine = llm.llm_engine
+    scheduler = _scheduler(llm)
+    by_client = {}
+    by_id = {}
+    interrupted = None
     for request, name in zip(requests, _names, strict=False):
         known = set(scheduler.requests)
         try:
@@ -239,7 +247,8 @@ def _recording_loads(connector, answers):
 
 
 def _recording(scheduler, answers):
-    schedule, update = scheduler.schedule, scheduler.update_from_output
+    schedule = scheduler.schedule
+    update = scheduler.update_from_output
 
     def record_spans(*arguments, **more):
         step = schedule(*arguments, **more)
@@ -252,7 +261,8 @@ def _recording(scheduler, answers):
     def record_outputs(*arguments):
         batches = update(*arguments)
         for output in (each for batch in batches.values() for each in batch.outputs if each.request_id in answers):
-            answer, likely = answers[output.request_id], output.new_logprobs
+            answer = answers[output.request_id]
+            likely = output.new_logprobs
             answer.tokens += output.new_token_ids
             answer.end = None if output.finish_reason is None else str(output.finish_reason)
             for ids, values in zip(likely[0].tolist(), likely[1].tolist(), strict=True) if likely else ():
@@ -270,7 +280,8 @@ def _add(llm, name, tokens, params=None, resumable=0, lora_request=0, priority=0
     """The keywords are fields of `EngineCoreRequest`, with the values of `options.REQUEST`."""
     from vllm.lora.request import LoRARequest
 
-    engine, params = llm.llm_engine, _params(llm, params or {})
+    engine = llm.llm_engine
+    params = _params(llm, params or {})
     more = {"priority": priority, "session_id": session_id}
     if lora_request:
         path = Path(llm.model_config.model).with_name(f"adapter-{lora_request}")
@@ -307,7 +318,8 @@ def _prompt(llm, tokens, cache_salt=None, mm_features=None, prompt_embeds=0, pro
         given["multi_modal_data"] = {"image": Image.new("RGB", (64, 64), colour)}
         given["multi_modal_uuids"] = {"image": [image_id]}
     elif prompt_embeds:
-        model, numbers = llm.model_config, torch.Generator().manual_seed(prompt_embeds)
+        model = llm.model_config
+        numbers = torch.Generator().manual_seed(prompt_embeds)
         given["prompt_embeds"] = torch.randn(VOCABULARY, model.get_hidden_size(), generator=numbers)[tokens].to(
             model.dtype
         )

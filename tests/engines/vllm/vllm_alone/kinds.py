@@ -17,7 +17,8 @@ _CHANGED = {
     "mamba2": {"layer_types": ["mamba", "attention"], "mamba_n_heads": 2, "shared_intermediate_size": 128},
     "convolution": {"layer_types": ["conv", "full_attention"], "conv_dim": 64, "block_dim": 64},
 }
-_RECURRENT, _BF16 = {"mamba_cache_mode": "align"}, {"dtype": "bfloat16"}
+_RECURRENT = {"mamba_cache_mode": "align"}
+_BF16 = {"dtype": "bfloat16"}
 _POOLING = {"runner": "pooling", "convert": "embed"}
 _ROPE_OF_PYTORCH = {"compilation_config": {"custom_ops": ["all", "-rotary_embedding"]}}
 """As in a compiled engine. The kernel for CPUs takes the heads of LFM2 for tokens, which a test demonstrates."""

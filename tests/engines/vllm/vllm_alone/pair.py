@@ -17,7 +17,8 @@ class _NoReference(Exception):
 
 class Pair:
     def __init__(self, folder, server):
-        self._folder, self._server = folder, server
+        self._folder = folder
+        self._server = server
         self._kept = self._alone = self._configuration = None
         self.totals = Counter()
 
@@ -29,7 +30,8 @@ class Pair:
             self._restart()
         self._seeds.add(seed)
         self.totals["sequences"] += 1
-        self._history, self._by_tenant = [], defaultdict(list)
+        self._history = []
+        self._by_tenant = defaultdict(list)
         self._configuration = None
         for action, *arguments in [("control", "reset_prefix_cache", {}), *steps]:
             try:
@@ -50,7 +52,9 @@ class Pair:
     def _start(self, kind, settings):
         self.close()
         usual = {"max_model_len": generator.MAX_LENGTH, "skip_tokenizer_init": False, "kv_cache_memory_bytes": 16 << 20}
-        self._kind, self._seeds, drawn = kind, set(), dict(settings)
+        self._kind = kind
+        self._seeds = set()
+        drawn = dict(settings)
         while self._alone is None:
             self._arguments = usual | drawn | kinds.KINDS[kind][1]
             try:
@@ -121,7 +125,8 @@ class Pair:
         self._hit_rate.add(answers, is_interrupted)
 
     def _control(self, *call):
-        alone, kept = self._alone.call(in_engine.control, *call), self._call_kept(in_engine.control, *call)
+        alone = self._alone.call(in_engine.control, *call)
+        kept = self._call_kept(in_engine.control, *call)
         rules.require(kept == alone, "no further failure", call, kept, alone)
 
     def _interrupt(self, drawn, how, steps):
@@ -145,7 +150,8 @@ class Pair:
 
     def _compare(self, requests, kept, alone, interruption):
         is_cut = bool(interruption) and _aborts(interruption)
-        rounding, pairs = rules.ROUNDING[self._arguments.get("dtype", "float32")], []
+        rounding = rules.ROUNDING[self._arguments.get("dtype", "float32")]
+        pairs = []
         for request, answers in zip(requests, kept, strict=True):
             self._record(request, answers, bool(interruption))
             self._history.append((request, answers[0].tokens))

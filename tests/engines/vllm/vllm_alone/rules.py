@@ -42,14 +42,16 @@ def same_output(kept, alone, rounding, is_cut):
         # Values for each token begin after the cached ones.
         require(kept.cached != alone.cached or len(kept.values) == len(alone.values), "same values", *about)
         pairs = list(zip(kept.values[::-1], alone.values[::-1], strict=False))
-        error, size = math.hypot(*(a - b for a, b in pairs)), math.hypot(*(b for _, b in pairs))
+        error = math.hypot(*(a - b for a, b in pairs))
+        size = math.hypot(*(b for _, b in pairs))
         require(error <= rounding * size, "same values", error, size, *about)
     return True
 
 
 def true_cached_tokens(answers):
     """`answers`: those of one client, who is told one number."""
-    reported, cached = answers[0].reported, [answer.cached for answer in answers]
+    reported = answers[0].reported
+    cached = [answer.cached for answer in answers]
     require(reported is None or reported in cached, "true cached tokens", reported, cached)
 
 

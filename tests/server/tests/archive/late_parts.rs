@@ -48,7 +48,8 @@ impl Chat {
         let ids = (0..).zip(&self.0).flat_map(|(index, turn)| token_ids(*turn, index..index + 1));
         let conversation = Conversation::new(ids.chain([turn as u32]).collect(), self.keys(), layouts::TOKENS_PER_KEY);
         let mut options = SaveOptions::default();
-        (options.open, options.replace) = (durable(), true);
+        options.open = durable();
+        options.replace = true;
         assert_eq!(ns.sessions().save(id, &conversation, &options, &Call::default()).await.unwrap().missing_blocks, 0);
     }
 

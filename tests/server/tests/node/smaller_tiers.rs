@@ -113,7 +113,8 @@ async fn the_nvme_tier_shrinks_only_to_a_size_that_was_set_and_holds_all_durable
 
     // The default size follows the free disk space, of which this leaves none.
     let options = node.options_mut();
-    (options.nvme_bytes, options.nvme) = (0, "keep_free_bytes = \"1000TiB\"".into());
+    options.nvme_bytes = 0;
+    options.nvme = "keep_free_bytes = \"1000TiB\"".into();
     node.restart();
     assert_eq!(segment_bytes(&node), before);
     node.terminate().await;

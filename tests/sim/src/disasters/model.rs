@@ -64,6 +64,7 @@ impl Acknowledged {
     }
 
     pub fn accept_loss(&mut self) {
-        (self.now, self.since_archived) = (None, None);
+        self.now = None;
+        self.since_archived = None;
     }
 }

@@ -56,8 +56,8 @@ impl LoneMachine {
     fn apply(&self, command: SessionCommand) -> Result<SessionOutcome> {
         let mut data = self.data.lock();
         let mut writes = Vec::new();
-        (data.index, data.clock_ms) =
-            (data.index + 1, data.clock_ms.max(wall_clock_ms(&self.world, self.clock_error_ms)));
+        data.index += 1;
+        data.clock_ms = data.clock_ms.max(wall_clock_ms(&self.world, self.clock_error_ms));
         let outcome = self.table.write().apply(
             SessionCommand::decode(&command.encode())?,
             data.index,

@@ -17,8 +17,10 @@ use crate::node::Node;
 
 async fn open_node(folder: &tempfile::TempDir) -> Arc<Node> {
     let mut config = Config { data_dir: folder.path().join("data"), ..Config::default() };
-    (config.dram.dir, config.dram.bytes) = (folder.path().join("arena"), ByteSize::mib(64));
-    (config.nvme.bytes, config.nvme.keep_free_bytes) = (ByteSize::mib(128), ByteSize::mib(1));
+    config.dram.dir = folder.path().join("arena");
+    config.dram.bytes = ByteSize::mib(64);
+    config.nvme.bytes = ByteSize::mib(128);
+    config.nvme.keep_free_bytes = ByteSize::mib(1);
     let instances = Instances::new(config.listen.max_connections, config.instance_grace());
     let opening = tokio::task::spawn_blocking(move || Node::open(config.resolve().unwrap(), instances));
     opening.await.unwrap().unwrap().0

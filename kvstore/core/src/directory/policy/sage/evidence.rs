@@ -60,7 +60,8 @@ fn with_neighbours(counts: [f64; BUCKETS], decay: f64) -> [f64; BUCKETS] {
     for (up, down) in (0..BUCKETS).zip((0..BUCKETS).rev()) {
         sums[up] += younger;
         sums[down] += older;
-        (younger, older) = ((younger + counts[up]) * decay, (older + counts[down]) * decay);
+        younger = (younger + counts[up]) * decay;
+        older = (older + counts[down]) * decay;
     }
     sums
 }

@@ -158,7 +158,7 @@ def test_a_conversation_survives_the_node_that_stored_it(engine, tmp_path):
         assert texts(client, conversation)[:4] == ["one", "re: one", "two", "re: two"]
 
 
-def test_a_database_keeps_the_same_promises(api, engine, server):
+def test_a_database_keeps_the_same_guarantees(api, engine, server):
     test_a_conversation_is_created_changed_listed_and_deleted(api, engine, server)
     test_a_branch_of_a_conversation_leaves_it_unchanged(api, engine)
     test_a_turn_does_not_bring_back_a_conversation_that_was_deleted_meanwhile(api, engine, server)

@@ -31,7 +31,7 @@ def refusal(engine, *flags, **environment):
 
 
 @pytest.mark.parametrize(
-    "promise",
+    "guarantee",
     [
         test_responses.test_a_response_continues_by_its_id_and_instructions_apply_to_one_turn,
         test_responses.test_branches_see_only_their_own_history_even_if_they_begin_at_the_same_moment,
@@ -42,8 +42,8 @@ def refusal(engine, *flags, **environment):
         test_responses.test_a_long_run_of_an_agent_is_cut_between_its_steps_and_keeps_its_task,
     ],
 )
-def test_a_database_keeps_the_promises_of_sessions(api, engine, promise):
-    promise(api, engine)
+def test_a_database_keeps_the_guarantees_of_sessions(api, engine, guarantee):
+    guarantee(api, engine)
 
 
 @pytest.mark.parametrize("style", ["items", "references", "text", "mixed"])

@@ -1,4 +1,4 @@
-"""Draws long conversations on a small context, and compares the gateway with what it promises for length, erasure and space.
+"""Draws long conversations on a small context, and compares the gateway with what it guarantees for length, erasure and space.
 
 Each seed draws ten conversations for each database. This runs 1,000, and `-rP` also shows every turn and counts the draws:
 

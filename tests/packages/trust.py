@@ -115,7 +115,7 @@ def main(work):
     (work / "more.crt").write_text((work / "roots.crt").read_text() + (work / "authority.crt").read_text())
     for name in ("more.crt", "authority.crt"):
         (work / name).chmod(0o644)
-    for promise, options in {
+    for guarantee, options in {
         "the authorities in the image's list are trusted": [f"--volume={work}/more.crt:{ROOTS}:ro"],
         "SSL_CERT_FILE names a private authority": [
             f"--volume={work}/authority.crt:/ca.crt:ro",
@@ -124,7 +124,7 @@ def main(work):
     }.items():
         listed = list_archive(storage.server_port, *options)
         assert listed.returncode == 0 and "Credential=tester/" in requests[0], (listed.stdout, requests)
-        print("ok:", promise)
+        print("ok:", guarantee)
 
 
 with tempfile.TemporaryDirectory() as folder:

@@ -5,7 +5,7 @@ import functools
 import sys
 from pathlib import Path
 
-from promises import TIMEOUT_S, eventually, expect, require
+from guarantees import TIMEOUT_S, eventually, expect, require
 
 sys.path.append(str(Path(__file__).parents[1] / "gateway"))
 from programs import Gateway, http

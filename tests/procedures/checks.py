@@ -1,12 +1,12 @@
-"""Compares the server with the model. Where the promises allow several outcomes, the model takes the one it sees."""
+"""Compares the server with the model. Where the guarantees allow several outcomes, the model takes the one it sees."""
 
 from dataclasses import replace
 
 import kvkeep
 from engine import SHARED
+from guarantees import eventually, expect, require
 from host import MIB
 from model import ANY_PIN, State, Stored, is_conversation
-from promises import eventually, expect, require
 
 
 def active_sessions(world):

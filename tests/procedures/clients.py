@@ -3,8 +3,8 @@
 import kvkeep
 from checks import check, listed_session
 from engine import SHARED
+from guarantees import require
 from model import TOKENS_PER_BLOCK, State, Stored, is_conversation
-from promises import require
 
 
 def open_session(world):

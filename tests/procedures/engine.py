@@ -4,8 +4,8 @@ import random
 import zlib
 
 import kvkeep
+from guarantees import TIMEOUT_S, require
 from model import TOKENS_PER_BLOCK
-from promises import TIMEOUT_S, require
 
 SHARED = "chat"
 MAX_BLOCK_BYTES = 9 << 20

@@ -7,7 +7,7 @@ import subprocess
 from dataclasses import dataclass
 from pathlib import Path
 
-from promises import TIMEOUT_S, require
+from guarantees import TIMEOUT_S, require
 from testbed import Kvkeepd, StartError
 
 MIB = 1 << 20

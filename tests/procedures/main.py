@@ -19,7 +19,7 @@ from testbed import program
 from testbed.minio import Minio
 
 COMMAND = "ops/dev/run --script tests/procedures/main.py"
-MAX_REPORTS_PER_PROMISE = 2
+MAX_REPORTS_PER_GUARANTEE = 2
 
 
 def folder_with_programs(text):
@@ -95,9 +95,9 @@ def main():
             actions.update(result.actions)
             seconds.update(result.seconds)
             outcomes.update(result.outcomes)
-            if promise := result.broken_promise:
-                failures[promise].append(result.seed)
-            if options.seeds == 1 or (promise and len(failures[promise]) <= MAX_REPORTS_PER_PROMISE):
+            if guarantee := result.broken_guarantee:
+                failures[guarantee].append(result.seed)
+            if options.seeds == 1 or (guarantee and len(failures[guarantee]) <= MAX_REPORTS_PER_GUARANTEE):
                 print(f"\nseed {result.seed}\n{result.report}\nrepeat: {command_for(result.seed, options)}", flush=True)
             if done % 100 == 0:
                 print(f"{done} sequences, {sum(map(len, failures.values()))} failed", flush=True)
@@ -105,8 +105,8 @@ def main():
     print_summary(actions, seconds, outcomes)
     if not options.old_programs and not options.cluster:
         print("Upgrades were left out: --old-programs names the programs of an older release.")
-    for promise, failed in failures.items():
-        print(f"BROKEN: {promise}. Seeds: {' '.join(map(str, failed))}")
+    for guarantee, failed in failures.items():
+        print(f"BROKEN: {guarantee}. Seeds: {' '.join(map(str, failed))}")
     cpu = sum(value for (_, kind), value in seconds.items() if kind == "cpu")
     failed = sum(map(len, failures.values()))
     print(f"{options.seeds} sequences, {failed} failed, in {time.monotonic() - began:.0f} s with {cpu:.0f} s of CPU")

@@ -7,8 +7,8 @@ import time
 import kvkeep
 from clusters.health import BLOCK_BYTES, await_health, check_session, next_turn, restart
 from engine import Engine
+from guarantees import NotYet, eventually, expect
 from model import State
-from promises import NotYet, eventually, expect
 from testbed.cluster import Cluster, Node
 
 SETTINGS = {

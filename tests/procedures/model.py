@@ -1,11 +1,11 @@
-"""What the documentation promises about each session. Nothing here talks to a server."""
+"""What the documentation guarantees about each session. Nothing here talks to a server."""
 
 import itertools
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 TOKENS_PER_BLOCK = 16
-ANY_PIN = "any"  # Neither the archive nor the session files of an old release promise to keep a pin.
+ANY_PIN = "any"  # Neither the archive nor the session files of an old release guarantee to keep a pin.
 
 
 def is_conversation(name):

@@ -6,10 +6,10 @@ from dataclasses import replace
 import kvkeep
 from checks import active_sessions, await_alarm, await_archive, check, check_first_calls, history
 from engine import Engine
+from guarantees import eventually, expect, require
 from host import Host
 from model import ANY_PIN, Stored, is_conversation
 from operations import accept_loss, delete, lag, stop, wait_for_archive
-from promises import eventually, expect, require
 
 # A second cluster waits for three of its own heartbeats, so a busy machine causes no takeover.
 PATIENT_HEARTBEAT_MS = 4000

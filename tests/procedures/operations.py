@@ -15,9 +15,9 @@ from checks import (
     without_lost_end,
 )
 from engine import SHARED
+from guarantees import require
 from host import MIB
 from model import ANY_PIN, Backup, SessionFile, Stored, is_conversation
-from promises import require
 
 
 def weights(world):

@@ -10,7 +10,7 @@ import clients
 import only_copy
 import operations
 from checks import await_archive, check_nothing_is_left
-from promises import Broken, require
+from guarantees import Broken, require
 from world import World
 
 
@@ -20,7 +20,7 @@ class Result:
     actions: Counter
     seconds: Counter
     outcomes: Counter
-    broken_promise: str | None = None
+    broken_guarantee: str | None = None
     report: str = ""
 
 
@@ -52,14 +52,14 @@ def run(seed, options):
         perform(recover_everything)
         perform(delete_everything)
     except Exception as error:  # noqa: BLE001 - whatever ends a sequence is reported with its seed
-        is_promise = isinstance(error, Broken)
+        is_guarantee = isinstance(error, Broken)
         action = next(line for line in reversed(world.story) if not line.startswith(" "))
-        result.broken_promise = f"{error.promise if is_promise else type(error).__name__}, in {action}"
-        world.story.append(f"BROKEN: {error if is_promise else traceback.format_exc()}")
+        result.broken_guarantee = f"{error.guarantee if is_guarantee else type(error).__name__}, in {action}"
+        world.story.append(f"BROKEN: {error if is_guarantee else traceback.format_exc()}")
     finally:
         world.engine.disconnect()
         world.chat.close()
-        keep_folder = options.keep and result.broken_promise
+        keep_folder = options.keep and result.broken_guarantee
         world.host.close(keep_folder)
     result.report = "\n".join(world.story + ([f"folders and log: {world.host.folder}"] if keep_folder else []))
     return result

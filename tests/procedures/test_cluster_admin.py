@@ -10,5 +10,5 @@ from testbed import seeds
 def test_an_admin_without_force_loses_neither_a_byte_nor_the_majority(seed):
     options = parse_options(["--cluster", "--short"])
     result = sequence.run(seed, options)
-    if result.broken_promise:
-        pytest.fail(f"{result.broken_promise}\n{result.report}\nrepeat: {command_for(seed, options)}", pytrace=False)
+    if result.broken_guarantee:
+        pytest.fail(f"{result.broken_guarantee}\n{result.report}\nrepeat: {command_for(seed, options)}", pytrace=False)

@@ -7,8 +7,8 @@ from testbed import seeds
 
 
 @pytest.mark.parametrize("seed", seeds(12))
-def test_an_operators_actions_keep_every_promise(seed):
+def test_an_operators_actions_keep_every_guarantee(seed):
     options = parse_options([])
     result = sequence.run(seed, options)
-    if result.broken_promise:
-        pytest.fail(f"{result.broken_promise}\n{result.report}\nrepeat: {command_for(seed, options)}", pytrace=False)
+    if result.broken_guarantee:
+        pytest.fail(f"{result.broken_guarantee}\n{result.report}\nrepeat: {command_for(seed, options)}", pytrace=False)

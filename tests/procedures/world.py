@@ -9,9 +9,9 @@ from pathlib import Path
 
 from chat import Chat
 from engine import MAX_BLOCK_BYTES, Engine
+from guarantees import require
 from host import MIB, Host, Settings
 from model import TOKENS_PER_BLOCK, Model
-from promises import require
 from storage import Storage
 
 

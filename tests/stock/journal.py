@@ -1,4 +1,4 @@
-"""The record of a sequence, and the promises that it can find broken."""
+"""The record of a sequence, and the guarantees that it can find broken."""
 
 import time
 from collections import Counter

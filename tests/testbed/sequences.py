@@ -14,7 +14,7 @@ Item = TypeVar("Item")
 
 
 class Violation(AssertionError):
-    """A broken promise. While a sequence is shrunk, only violations of the same `rule` count."""
+    """A broken guarantee. While a sequence is shrunk, only violations of the same `rule` count."""
 
     def __init__(self, rule: str, details: str):
         super().__init__(f"{rule}: {details}")

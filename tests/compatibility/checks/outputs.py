@@ -92,7 +92,7 @@ observed = cache(observe)
 
 
 def record(build: Build, release: Path) -> None:
-    # What depends on timing is no promise, so only what every run shows is kept.
+    # What depends on timing is no guarantee, so only what every run shows is kept.
     runs = [observe(build) for _ in range(RECORDINGS)]
     nullable = {(title, fact.removesuffix(" any")) for title, fact in set.union(*runs) if fact.endswith(" any")}
     lines = []

@@ -1,4 +1,4 @@
-"""Plays one conversation, and checks what truncation and compaction promise for each of its turns."""
+"""Plays one conversation, and checks what truncation and compaction guarantee for each of its turns."""
 
 from dataclasses import replace
 

@@ -1,4 +1,4 @@
-"""The gateway under test, and the record of what was drawn and which promises were broken."""
+"""The gateway under test, and the record of what was drawn and which guarantees were broken."""
 
 from collections import Counter
 from dataclasses import dataclass, field

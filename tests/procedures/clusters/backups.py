@@ -3,8 +3,8 @@
 from pathlib import Path
 
 from engine import Engine
+from guarantees import eventually, expect, require
 from model import State
-from promises import eventually, expect, require
 from testbed.cluster import Cluster, Node
 
 from clusters.health import BLOCK_BYTES, await_health, check_session

@@ -4,8 +4,8 @@ import random
 
 import kvkeep
 from engine import Engine
+from guarantees import NotYet, eventually, expect, require
 from model import TOKENS_PER_BLOCK, State
-from promises import NotYet, eventually, expect, require
 from testbed.cluster import Cluster, Node
 
 BLOCK_BYTES = 4096

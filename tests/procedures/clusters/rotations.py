@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from pathlib import Path
 
-from promises import eventually, expect
+from guarantees import eventually, expect
 
 from clusters.health import restart
 from clusters.site import Site

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Callable
 
 from engine import Engine
-from promises import Broken, eventually, expect
+from guarantees import Broken, eventually, expect
 from sequence import Result
 
 from clusters import backups, members, rotations
@@ -66,12 +66,12 @@ def run(seed: int, options: argparse.Namespace) -> Result:
                 perform(backups.back_up_and_restore)
         perform(read_everything)
     except Exception as error:  # noqa: BLE001 - whatever ends a sequence is reported with its seed
-        is_promise = isinstance(error, Broken)
+        is_guarantee = isinstance(error, Broken)
         action = next(line for line in reversed(site.story) if not line.startswith(" "))
-        result.broken_promise = f"{error.promise if is_promise else type(error).__name__}, in {action}"
-        site.story.append(f"BROKEN: {error if is_promise else traceback.format_exc()}")
+        result.broken_guarantee = f"{error.guarantee if is_guarantee else type(error).__name__}, in {action}"
+        site.story.append(f"BROKEN: {error if is_guarantee else traceback.format_exc()}")
     finally:
-        keep_logs = bool(options.keep and result.broken_promise)
+        keep_logs = bool(options.keep and result.broken_guarantee)
         site.cluster.close(keep_logs)
         site.load.close()
     result.outcomes.update(site.load.outcomes)

@@ -6,8 +6,8 @@ import signal
 import subprocess
 from collections import Counter
 
+from guarantees import NotYet, eventually, expect, require
 from host import Reply
-from promises import NotYet, eventually, expect, require
 from testbed.cluster import Cluster, Node
 
 from clusters.health import await_health

@@ -2,7 +2,7 @@
 
 use std::io::Write as _;
 
-/// Reports that the running test cannot check its promise on this machine. Call it from the thread of the test, which has its name.
+/// Reports that the running test cannot check its guarantee on this machine. Call it from the thread of the test, which has its name.
 ///
 /// The output of a test that passes is hidden, so the report also goes to the file in `KVKEEP_SKIPPED`, which `ops/dev/rust` prints.
 ///

@@ -1,4 +1,4 @@
-"""Runs a sequence with a store and alone, and raises a `Violation` for the first broken promise.
+"""Runs a sequence with a store and alone, and raises a `Violation` for the first broken guarantee.
 
 The reference for tokens is the call without a cache. The reference for work is a program that keeps the caches of
 transformers itself, and passes as many tokens as are cached, whenever that gives the right answer.

@@ -6,26 +6,26 @@ TIMEOUT_S = 30
 
 
 class Broken(Exception):
-    """The product has broken a promise. The summary groups failures by `promise`, so names belong in `evidence`."""
+    """The product has broken a guarantee. The summary groups failures by `guarantee`, so names belong in `evidence`."""
 
-    def __init__(self, promise, evidence):
-        super().__init__(f"{promise}: {evidence}")
-        self.promise = promise
+    def __init__(self, guarantee, evidence):
+        super().__init__(f"{guarantee}: {evidence}")
+        self.guarantee = guarantee
 
 
 class NotYet(Broken):
-    """Background work of the server can still keep the promise."""
+    """Background work of the server can still keep the guarantee."""
 
 
-def require(condition, promise, evidence):
+def require(condition, guarantee, evidence):
     if not condition:
-        raise Broken(promise, evidence)
+        raise Broken(guarantee, evidence)
 
 
-def expect(condition, promise, evidence):
+def expect(condition, guarantee, evidence):
     """Like `require`, but `eventually` tries again."""
     if not condition:
-        raise NotYet(promise, evidence)
+        raise NotYet(guarantee, evidence)
 
 
 def eventually(attempt, seconds):

@@ -151,7 +151,8 @@ def _serve_with_cache(flags: argparse.Namespace, for_vllm: Sequence[str], variab
 
 
 def names_kvkeep(for_vllm: Sequence[str]) -> bool:
-    return "KVKeep" in json.dumps(_without_transfer(for_vllm)[1])
+    theirs = _without_transfer(for_vllm)[1]
+    return bool(theirs.get("kv_connector")) and "KVKeep" in json.dumps(theirs)
 
 
 def _names_server(flags: argparse.Namespace) -> bool:
@@ -205,7 +206,9 @@ def launch_of(flags: argparse.Namespace, endpoint: str, for_vllm: Sequence[str])
     arguments, theirs = _without_transfer(for_vllm)
     if transfer["kv_connector"] == _offloading.CONNECTOR and f'"{_offloading.CONNECTOR}"' in json.dumps(theirs):
         raise NoCache(f"here, {_AS_TIER}, and {_TRANSFER} has one already. Add KVKeepTier to its secondary_tiers")
-    if theirs is not None:
+    if not theirs.get("kv_connector"):
+        transfer |= {name: theirs[name] for name in ("kv_role", "engine_id") if theirs.get(name)}
+    else:
         # The first connector that finds a prompt loads it, and a prefill engine may have sent it to theirs.
         outer = {name: theirs.pop(name) for name in ("engine_id",) if name in theirs}
         outer |= {"kv_role": theirs.get("kv_role", "kv_both"), "kv_connector": "MultiConnector"}
@@ -271,10 +274,10 @@ def has_flag(arguments: Sequence[str], *flags: str) -> bool:
     return any(name_of(argument) in flags for argument in arguments)
 
 
-def _without_transfer(given: Sequence[str]) -> tuple[list[str], dict[str, Any] | None]:
-    """Returns the other arguments, and the user's own connector."""
+def _without_transfer(given: Sequence[str]) -> tuple[list[str], dict[str, Any]]:
+    """Returns the other arguments, and the user's own configuration, which need not name a connector."""
     arguments = []
-    theirs = None
+    theirs = {}
     rest = iter(given)
     fields: dict[str, Any] = {}
     for argument in rest:
@@ -293,8 +296,7 @@ def _without_transfer(given: Sequence[str]) -> tuple[list[str], dict[str, Any] |
             raise ServeError(f"{_TRANSFER} is not valid JSON: {e}") from None
         if not isinstance(theirs, dict):
             raise ServeError(f"{_TRANSFER} must be the JSON object of another connector. Set KVKeep's with --option")
-    theirs = fields or theirs
-    return arguments, theirs if theirs and theirs.get("kv_connector") else None
+    return arguments, fields or theirs
 
 
 def _set_field(fields: dict[str, Any], path: list[str], text: str) -> None:

@@ -162,6 +162,19 @@ def test_the_users_own_connector_and_flags_are_kept(serve, tmp_path):
     assert (first, second["kv_connector"], found["transfer"]["kv_role"]) == (theirs, "KVKeepConnector", "kv_producer")
 
 
+@pytest.mark.parametrize(
+    "given",
+    [
+        ["--kv-transfer-config", '{"kv_role": "kv_consumer", "engine_id": "left"}'],
+        ["--kv-transfer-config.kv_role=kv_consumer", "--kv-transfer-config.engine_id", "left"],
+    ],
+)
+def test_a_role_without_a_connector_applies_to_kvkeep(serve, tmp_path, given):
+    transfer = started(serve("model", "--endpoint", f"unix:{tmp_path}/none", *given))["transfer"]
+    assert transfer["kv_connector"] == "KVKeepConnector"
+    assert (transfer["kv_role"], transfer["engine_id"]) == ("kv_consumer", "left")
+
+
 def test_an_engine_with_events_is_told_what_a_router_needs(serve, tmp_path):
     flags = ["model", "--endpoint", f"unix:{tmp_path}/none", "--kv-events-config", "{}"]
     assert "add --enable-scale-out" in serve(*flags).stdout

@@ -17,8 +17,8 @@ use parking_lot::{FairMutex, Mutex};
 
 /// The most that one call pins, which takes the driver about 0.8 ms.
 pub(crate) const PIECE_BYTES: usize = 8 << 20;
-/// A pause is this many times as long as its call.
-const PAUSE_FACTOR: u32 = 9;
+/// A pause is this many times as long as its call, so that even a step that launches kernels for 100 ms meets at most five calls.
+const PAUSE_FACTOR: u32 = 24;
 /// A call that would need a longer pause has mostly waited itself.
 const MAX_PAUSE: Duration = Duration::from_millis(250);
 /// A process can be suspended during its turn.

@@ -108,6 +108,18 @@ def test_an_image_that_vllm_confuses_with_another_is_not_stored(start, server):
     assert server.status()["blocks"] == blocks and "reuse the id" in engine.log.read_text()
 
 
+@pytest.mark.parametrize("way", ["connector", "tier"])
+def test_an_image_in_a_later_piece_of_a_streamed_input_is_not_stored(start, server, way):
+    with start(way, "images", skip_tokenizer_init=False) as engine:
+        connect(engine, server)
+        before = server.status()["blocks"]
+        ask(engine, server, 1)
+        of_first_piece = server.status()["blocks"] - before
+        ask(engine, server, 2, resumable=70, later_image=("red", "image-1", {}))
+        assert server.status()["blocks"] - before == 2 * of_first_piece > 0
+    assert "later piece" in engine.log.read_text()
+
+
 def test_compressed_and_padded_pages_of_a_gpu(server, tmp_path, monkeypatch):
     monkeypatch.setenv("KVKEEP_TEST_CUDA", str(Path(KVKEEPD).with_name("libfake_cuda.so")))
     run_with_vllm("0.35.0", HERE / "suites/gpu_values.py", "fake_gpu", tmp_path, server)

@@ -239,7 +239,7 @@ class KVKeepLMCacheConnector(LMCacheMPConnector, metaclass=guard.Guarded):
         for request_id in scheduler_output.num_scheduled_tokens:
             state = self._requests[request_id]
             tracker = self.request_trackers[request_id]
-            if (state.share.adapter is not None or state.share.media.items) and tracker.max_offload_tokens != 0:
+            if (state.share.adapter is not None or state.share.features) and tracker.max_offload_tokens != 0:
                 stores_answer = getattr(self, "_save_decode_cache", True)
                 end = len(tracker.all_token_ids) if stores_answer else state.prompt_tokens
                 if tracker.num_stored_tokens + self._chunk_tokens <= end and not self._may_share(state):

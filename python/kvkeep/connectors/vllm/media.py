@@ -37,6 +37,7 @@ _UNREADABLE = (
     "Give each a UUID as its `uuid`, and send no options for the processor"
 )
 _REUSED = "reuse the id of other ones are not shared, and vLLM's own cache can confuse them. Send unique ids"
+_LATER = "arrive in a later piece of a streamed input are not shared from then on"
 _BUSY = "arrive faster than they can be digested are not shared"
 
 
@@ -115,6 +116,11 @@ class MediaDigests:
             self._warn(problem)
             return None
         return Media(tuple(items))
+
+    def add_later(self, features: Sequence[Any]) -> None:
+        """Digests media that reach no key, because other requests can hit their blocks in vLLM's own cache."""
+        self._warn(_LATER)
+        self.of(features)
 
     def close(self) -> None:
         self._reader.shutdown(wait=False, cancel_futures=True)

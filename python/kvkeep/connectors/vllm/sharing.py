@@ -16,7 +16,7 @@ from __future__ import annotations
 import logging
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -36,6 +36,9 @@ class Share:
     adapter: Adapter | None = None
     admitted: float = 0.0
     media: Media = field(default_factory=Media)
+    features: Sequence[Any] = ()
+    """The request's own `mm_features`, to which vLLM appends those of each further piece of a streamed input."""
+    seen_features: int = 0
 
 
 class Sharing:
@@ -70,7 +73,9 @@ class Sharing:
         if self._probe.is_request(request.request_id):
             return Share(None)
         media = self._media.of(request.mm_features)
-        share = Share(self._salt, None, time.monotonic(), media or Media())
+        share = Share(
+            self._salt, None, time.monotonic(), media or Media(), request.mm_features, len(request.mm_features)
+        )
         if request.lora_request is not None:
             share.adapter = self._adapters.use(request.lora_request)
             self._with_adapter.add(share)
@@ -87,6 +92,8 @@ class Sharing:
 
     def finish(self, share: Share) -> None:
         self._with_adapter.discard(share)
+        self._notice_later_media(share)
+        share.features = ()
 
     def must_wait(self, share: Share) -> bool:
         """Returns whether it will be known in a moment if this request is shared."""
@@ -106,8 +113,17 @@ class Sharing:
         return None if adapter is None else adapter + self._salt
 
     def is_current(self, share: Share) -> bool:
-        """Returns whether the request was admitted after the last reset."""
+        """Returns whether the request was admitted after the last reset, and has received no media since."""
+        self._notice_later_media(share)
         return share.salt == self._salt
+
+    def _notice_later_media(self, share: Share) -> None:
+        if len(share.features) > share.seen_features:
+            self._media.add_later(share.features[share.seen_features :])
+            share.seen_features = len(share.features)
+            if share.salt is not None:
+                self._count("unshared_requests")
+            share.salt = None
 
     def is_public(self, share: Share) -> bool:
         """Returns whether other engines can find the blocks of this request."""

@@ -290,8 +290,9 @@ def _add(llm, name, tokens, params=None, resumable=0, lora_request=0, priority=0
         engine.add_request(name, _prompt(llm, tokens, **inputs), params, **more)
         return
     # Only the asynchronous front end streams inputs. It sends these requests.
-    for piece, is_open in ((tokens, True), (tokens[-resumable:], True), ([0], False)):
-        given = (name, _prompt(llm, piece, inputs.get("cache_salt")), params, engine.get_supported_tasks())
+    pieces = [(tokens, None, True), (tokens[-resumable:], inputs.get("later_image"), True), ([0], None, False)]
+    for piece, image, is_open in pieces:
+        given = (name, _prompt(llm, piece, inputs.get("cache_salt"), image), params, engine.get_supported_tasks())
         engine.engine_core.add_request(engine.input_processor.process_inputs(*given, resumable=is_open, **more))
 
 

@@ -55,6 +55,12 @@ def filled_in(catalog=""):
     return page(LABELS, drawn, entries=f"/Annots [{fields} {concealed}]", catalog=catalog)
 
 
+def list_box(entries):
+    drawn = stream(at(0, 1, "Rome Oslo Bern"), "/Subtype /Form /BBox [0 0 100 12]")
+    box = field(685, f"/Opt [(Rome) [(no) (Oslo)] (Bern)] {entries}").replace("/Tx", "/Ch")
+    return page(LABELS, drawn, entries=f"/Annots [{box}]")
+
+
 WRAPPED = side_by_side(["Cleaning of"], ["982"]) + at(50, 688, "the stairs")
 PRICES = side_by_side(["Tea", "Milk", "Rice"], ["1", "2", "3"])
 ADDRESSES = side_by_side(["Ada", "London"], ["Bob", "Paris"])
@@ -146,6 +152,14 @@ TEXTS = {
         ),
         "\n".join([TITLE] * 3 + [""] + [TITLE] * 3),
     ),
+    "a box beside a paragraph": (
+        page(
+            "390 680 90 50 re S "
+            + "".join(at(400, y, "Note") for y in (718, 706, 688))
+            + "".join(at(50, 688 - 12 * n, PROSE[n]) for n in range(3))
+        ),
+        "\n".join([*PROSE[:3], "", "Note", "Note", "", "Note"]),
+    ),
     "staggered blocks": (
         page(
             "".join(at(400, y, "Bob") for y in (700, 688, 673, 658))
@@ -166,6 +180,7 @@ TEXTS = {
     "an exponent": (raised("10", "3", " m"), "10³ m"),
     "a negative exponent": (raised("10", "-12"), "10⁻¹²"),
     "a fractional exponent": (raised("10", "2.5"), "10^2.5"),
+    "a squared unit": (raised("12 m", "2"), "12 m²"),
     "an ordinal": (raised("1", "st"), "1st"),
     "a footnote before a number": (raised("", "1", "2021 estimate"), "1 2021 estimate"),
     "a compound": (page(at(50, 700, "Real-time or real-") + at(50, 688, "time")), "Real-time or real-\ntime"),
@@ -268,6 +283,13 @@ TEXTS = {
     ),
     "fields": (filled_in(), "Name Ada\nCity 北京"),
     "stale fields": (filled_in("/AcroForm << /NeedAppearances true >>"), "Name Eve\nCity 北京"),
+    "a list box without a choice": (list_box(""), "Name\nCity ☐ Rome ☐ Oslo ☐ Bern"),
+    "a list box with two choices": (list_box("/V [(Rome) (no)]"), "Name\nCity ☒ Rome ☒ Oslo ☐ Bern"),
+    "a list box whose drawing marks no choice": (
+        list_box("/V (Bern) /AP << /N 5 0 R >>"),
+        "Name\nCity ☐ Rome ☐ Oslo ☒ Bern",
+    ),
+    "a list that drops down": (list_box("/V (no) /Ff 131072"), "Name\nCity Oslo"),
     "hidden layer": (
         page(
             f"/OC /X BDC {ROWS} EMC {LABELS}", "<< /Type /OCG >>", catalog="/OCProperties << /D << /OFF [5 0 R] >> >>"
@@ -276,6 +298,7 @@ TEXTS = {
     ),
     "imitated bold": (page(at(50, 700, "bill 100") + at(50.3, 700, "bill 100")), "bill 100"),
     "letter spacing": (page("2 Tc " + at(50, 700, "WIDE TITLE")), "WIDE TITLE"),
+    "digits that OCR has spread": (page("2 Tc " + at(50, 700, "Suite 300")), "Suite 300"),
     "narrow cells": (page(at(50, 700, "1) -300 (2) -300 (3")), "1 2 3"),
     "accents": (page(at(50, 700, "f\xa8) 400 (ur")), "für"),
     "hyphens": (page(at(50, 700, "con-") + at(50, 688, "tract 10-") + at(50, 676, "12")), "contract 10-\n12"),

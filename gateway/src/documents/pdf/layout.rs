@@ -229,9 +229,12 @@ fn divide<'a>(
     rows.retain(|cut| cut.width >= SIMILAR * widest);
     // A field belongs beside its label, although it is drawn after the whole page.
     let fields = region.iter().filter(|span| span.typical.is_filled_in).count();
+    // A paragraph stays whole if the text beside it is far away, unless numbers suggest the rows of a table.
+    let tears_prose = rows.iter().all(|cut| cut.paragraphs == 1) && !region.iter().any(|span| span.is_number);
+    let spares_paragraph = |column: &Cut| tears_prose && column.cost <= 1 && column.width > 2. * SECTION_GAP;
     match (rows.first(), columns.first()) {
         (None, None) => None,
-        (Some(row), column) if column.is_none_or(|column| row.cost <= column.cost + fields) => {
+        (Some(row), column) if column.is_none_or(|cut| row.cost <= cut.cost + fields && !spares_paragraph(cut)) => {
             Some(split(region, &rows, down))
         }
         _ => Some(split(region, &columns, across)),

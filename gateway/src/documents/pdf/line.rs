@@ -134,6 +134,7 @@ pub fn text_of(glyphs: Vec<Glyph>, is_page_right_to_left: bool) -> String {
     let mut sorted = runs.concat();
     mark_exponents(&mut sorted);
     let mut parts = Vec::with_capacity(2 * sorted.len());
+    let draws_spaces = glyphs.iter().any(Glyph::is_space);
     let is_close = |one: &Glyph, next: &Glyph| {
         one.is_filled_in == next.is_filled_in
             && !one.is_space()
@@ -141,7 +142,7 @@ pub fn text_of(glyphs: Vec<Glyph>, is_page_right_to_left: bool) -> String {
             && (-0.7..MAX_LETTER_SPACING).contains(&one.gap_to(next))
     };
     for phrase in sorted.chunk_by(is_close).filter(|phrase| !phrase[0].is_space()) {
-        let word_gap = word_gap(phrase);
+        let word_gap = word_gap(phrase, draws_spaces);
         parts.extend([" ", &*phrase[0].text]);
         for [one, next] in phrase.array_windows() {
             let is_index = (one.base - next.base).abs() > 0.1 * one.size;
@@ -163,35 +164,37 @@ pub fn text_of(glyphs: Vec<Glyph>, is_page_right_to_left: bool) -> String {
     parts.concat().trim().to_owned()
 }
 
-/// Keeps raised digits from becoming part of the number before them, which would turn 10³ into 103.
+/// Keeps raised digits from becoming part of the number or word before them, which would turn 10³ into 103 and m² into m2.
 fn mark_exponents(glyphs: &mut [Glyph]) {
     let superscript = |letter| "0123456789+-−–".chars().zip("⁰¹²³⁴⁵⁶⁷⁸⁹⁺⁻⁻⁻".chars()).find(|pair| pair.0 == letter);
     let raised =
         |glyph: &Glyph| glyph.text.chars().map(|letter| Some(superscript(letter)?.1)).collect::<Option<String>>();
     for index in 1..glyphs.len() {
         let (before, after) = glyphs.split_at_mut(index);
-        let digit = &before[index - 1];
-        if !digit.text.ends_with(|letter: char| letter.is_ascii_digit()) {
+        let base = &before[index - 1];
+        let is_digit = base.text.ends_with(|letter: char| letter.is_ascii_digit());
+        if !is_digit && !base.text.ends_with(char::is_alphabetic) {
             continue;
         }
         let is_raised = |(next, one): &(&Glyph, &Glyph)| {
-            next.is_raised_above(digit) && one.gap_to(next) < 2. * WORD_GAP && !next.is_space()
+            next.is_raised_above(base) && one.gap_to(next) < 2. * WORD_GAP && !next.is_space()
         };
-        let length = after.iter().zip([digit].into_iter().chain(&*after)).take_while(is_raised).count();
+        let length = after.iter().zip([base].into_iter().chain(&*after)).take_while(is_raised).count();
         match after[..length].iter().map(raised).collect::<Option<Vec<_>>>() {
             Some(texts) => after.iter_mut().zip(texts).for_each(|(glyph, text)| glyph.text = text.into()),
-            None if raised(&after[0]).is_some() => after[0].text = format!("^{}", after[0].text).into(),
+            None if is_digit && raised(&after[0]).is_some() => after[0].text = format!("^{}", after[0].text).into(),
             None => {}
         }
     }
 }
 
-/// Even gaps between all letters are letter spacing. Between digits, they could be the cells of a table.
-fn word_gap(phrase: &[Glyph]) -> f64 {
+/// Even gaps between all letters are letter spacing. Between digits, they could be the cells of a table, unless the line
+/// draws its spaces.
+fn word_gap(phrase: &[Glyph], draws_spaces: bool) -> f64 {
     let smallest = phrase.array_windows().map(|[one, next]| one.gap_to(next)).fold(f64::MAX, f64::min);
     let is_word =
         || phrase.array_windows::<2>().any(|pair| pair.iter().all(|glyph| glyph.text.starts_with(char::is_alphabetic)));
-    if smallest > 0. && (smallest < WORD_GAP || is_word()) { smallest + WORD_GAP } else { WORD_GAP }
+    if smallest > 0. && (smallest < WORD_GAP || draws_spaces || is_word()) { smallest + WORD_GAP } else { WORD_GAP }
 }
 
 /// If a line draws its spaces and places its letters at equal steps, the gaps after narrow letters do not part words.

@@ -6,6 +6,7 @@ mod blocks;
 mod direction;
 mod drop_caps;
 mod encoding;
+mod fields;
 mod font;
 mod formulas;
 mod grid;

@@ -9,17 +9,15 @@ use hayro_syntax::object::{Array, Dict, Name, Number, Object, ObjectIdentifier, 
 use hayro_syntax::page::{Page, Resources};
 use kurbo::{Affine, Point, Rect, Vec2};
 
-use super::direction;
 use super::encoding::name;
 use super::font::{Font, as_typed};
 use super::line::Glyph;
 use super::objects::{self, MAX_DEPTH};
 use super::rules::Pen;
+use super::{direction, fields};
 
 /// The flags `Hidden` and `NoView` of an annotation.
 const INVISIBLE: u32 = 1 << 1 | 1 << 5;
-/// The flag of a field whose value viewers conceal.
-const PASSWORD: i32 = 1 << 13;
 const FIELD_FONT_SIZE: f64 = 10.;
 
 /// The part of the graphics state that places text.
@@ -97,9 +95,10 @@ impl<'a> Interpreter<'a> {
         for annotation in page.raw().get::<Array<'_>>("Annots").iter().flat_map(Array::filter_iter::<Dict<'_>>) {
             if annotation.get("F").unwrap_or(0_u32) & INVISIBLE == 0
                 && let Some(area) = rectangle(&annotation, "Rect")
-                && ((self.has_stale_fields && field_value(&annotation).is_some())
+                && ((self.has_stale_fields && fields::text(&annotation).is_some())
+                    || fields::is_list_box(&annotation)
                     || self.draw_appearance(&annotation, area, page, transform).is_none())
-                && let Some(value) = field_value(&annotation)
+                && let Some(value) = fields::text(&annotation)
             {
                 let area = transform.transform_rect_bbox(area);
                 let start = Point::new(area.x0, area.y1.min(area.y0 + 1.2 * FIELD_FONT_SIZE));
@@ -266,21 +265,6 @@ impl<'a> Interpreter<'a> {
         }
         Some(())
     }
-}
-
-fn field_value(field: &Dict<'_>) -> Option<String> {
-    if name(field, "Subtype") == "FreeText" {
-        return objects::text(field.get("Contents")?);
-    }
-    let flags = objects::inherited(field, "Ff").and_then(Object::into_i32).unwrap_or(0);
-    let value = objects::text(objects::inherited(field, "V")?).filter(|_| flags & PASSWORD == 0)?;
-    // A list can show another text than the one that it stores.
-    let options = objects::inherited(field, "Opt").and_then(Object::into_array);
-    let shown = options.iter().flat_map(Array::filter_iter::<Array<'_>>).find_map(|option| {
-        let mut texts = option.iter().filter_map(objects::text);
-        texts.next().filter(|stored| *stored == value).and(texts.next())
-    });
-    shown.or(Some(value))
 }
 
 fn rectangle(dict: &Dict<'_>, key: &str) -> Option<Rect> {

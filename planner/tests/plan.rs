@@ -225,6 +225,12 @@ fn the_verdict_is_relative_to_offloading_at_its_own_best_size() {
         ("--set dram.price=0.1", "offloading", 16.0, "KVKeep would save only $0.0467 more."),
         ("--min-hit-rate 80%", "kvkeep", 16.0, "vLLM's own offloading needs $189 a day."),
         (
+            "--min-hit-rate 80% --set offloading.dram=8G",
+            "kvkeep",
+            8.0,
+            "vLLM's own offloading misses them with up to 8 GiB of DRAM (offloading.dram).",
+        ),
+        (
             "--min-hit-rate 80% --set node.price=1",
             "offloading",
             16.0,
@@ -240,6 +246,7 @@ fn the_verdict_is_relative_to_offloading_at_its_own_best_size() {
             "{flags}: {}",
             plan["answer"]
         );
+        assert!(plan["decision"]["caveats"].to_string().contains("times are simulated"), "{flags}");
         assert_eq!(
             ["dram", "offloading.dram"].map(|name| figure(&plan, name) / f64::from(1 << 30)),
             [2.0, offloading_gib],

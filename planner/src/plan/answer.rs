@@ -40,7 +40,7 @@ pub struct Answer {
     pub reasons: String,
     /// Whether the hits follow from an assumption, and not from real prompts.
     pub hit_rate_is_assumed: bool,
-    /// Sentences about what the workload lacks. They belong beside the verdict.
+    /// Sentences about what the workload and the method lack. They belong beside the verdict.
     pub caveats: Vec<String>,
 }
 
@@ -65,13 +65,14 @@ pub fn of(plan: &Plan) -> Answer {
         "The requests are generated, so the hit rates are assumed. A trace of your traffic is more reliable.";
     let caveats =
         merge::assumptions(&plan.sources).into_iter().cloned().chain(is_generated.then(|| generated.to_owned()));
+    let simulated = "Hits and times are simulated, and the times have not been checked on a real GPU.".to_owned();
     let of_users = plan.busy_hour.iter().flat_map(|hour| daily_users::caveats(hour, plan.chosen()));
     Answer {
         choice,
         verdict: if has_only_lengths { format!("{verdict}, at an assumed hit rate") } else { verdict.to_owned() },
         reasons,
         hit_rate_is_assumed: has_only_lengths || is_generated,
-        caveats: of_users.chain(caveats).chain(untuned_offloading(plan)).collect(),
+        caveats: of_users.chain(caveats).chain(untuned_offloading(plan)).chain([simulated]).collect(),
     }
 }
 
@@ -170,7 +171,11 @@ fn by_goals(plan: &Plan) -> Decision {
         None => {
             let offloading = match cheapest(plan, Side::Offloading) {
                 Some(setup) => format!("needs {} a day", setup.sheet.show("offloading.cost.total")),
-                None => "misses them".to_owned(),
+                None => {
+                    let sizes = plan.search.tried.iter().map(|tried| tried.setup[Setting::OffloadingDram]);
+                    let largest = Unit::Bytes.show(sizes.fold(0.0, f64::max));
+                    format!("misses them with up to {largest} of DRAM (offloading.dram)")
+                }
             };
             let setup = priced(chosen, Side::KvKeep);
             let reasons =

@@ -72,10 +72,11 @@ pub fn add_figures(sheet: &mut Sheet, day: DailyTraffic, simulated_nodes: f64) {
 pub fn caveats(hour: &BusyHour, chosen: &Evaluation) -> Vec<String> {
     let Evaluation { sheet, setup, .. } = chosen;
     let mut caveats = vec![format!(
-        "The plan has {} GPUs for {} daily users. It assumes that each begins {} conversations a day (--conversations-per-user), and \
+        "The plan has {} {} for {} daily users. It assumes that each begins {} conversations a day (--conversations-per-user), and \
          that the busiest hour has {} times the average load (--peak). On average, a conversation has {} requests of {} tokens, and the \
          median pause is {} (--workload {}).",
         sheet.show("gpus"),
+        if sheet.value("gpus") > 1. { "GPUs" } else { "GPU" },
         sheet.show("users"),
         sheet.show("conversations_per_user"),
         sheet.show("peak"),

@@ -263,7 +263,8 @@ class Binding:
         elif choice.name != self.name:
             self._say(
                 logging.INFO,
-                f"kvkeep: namespace {self.name} belongs to another configuration, so this engine uses {choice.name}",
+                f"kvkeep: namespace {self.name} belongs to another configuration, so this engine uses {choice.name}. "
+                "To find the setting that differs, compare both with `kvkeep namespace show`",
             )
 
     def _log_ready(self, namespace: kvkeep.Namespace) -> None:

@@ -154,7 +154,8 @@ async fn store<N: SessionNode, F: Future<Output = Result<Option<PartList>>>>(
         acks.extend(ack(&mut copies, other, answer));
     }
     copies.check(
-        "too few nodes have stored a copy, so nothing was appended; try again, or see `kvkeep cluster status`",
+        "too few nodes have stored a copy, so nothing was appended; make room if a disk or the tenant's quota is full, and \
+         otherwise try again or see `kvkeep cluster status`",
     )?;
     Ok(acks)
 }

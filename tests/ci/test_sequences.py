@@ -1,3 +1,5 @@
+"""A random sequence that fails is shrunk to the few steps and settings that cause the failure."""
+
 import pytest
 from testbed.sequences import Violation, check
 

@@ -250,6 +250,14 @@ TEXTS = {
         page("".join(at(50, 700 - 14 * n, "Ada") + at(400, 696 - 14 * n, "Bob") for n in range(4))),
         "\n".join(["Ada"] * 4 + [""] + ["Bob"] * 4),
     ),
+    "labelled addresses drawn line by line": (
+        page(at(50, 712, TITLE) + side_by_side(["Bill to:", "Ada", "London"], ["Ship to:", "Bob", "Paris"])),
+        f"{TITLE}\nBill to:\nAda\nLondon\n\nShip to:\nBob\nParis",
+    ),
+    "a table with colons in its headings": (
+        page(side_by_side(["Item:", "Tea", "Milk"], ["Price:", "1", "2"])),
+        "Item: Price:\nTea 1\nMilk 2",
+    ),
     "a legend beside an axis": (
         page("".join(at(50, 724 - 14 * n, str(n)) for n in range(7)) + at(300, 700, "Tea") + at(300, 686, "Milk")),
         "\n".join([*"0123456", "", "Tea", "Milk"]),
@@ -303,6 +311,11 @@ TEXTS = {
     "accents": (page(at(50, 700, "f\xa8) 400 (ur")), "für"),
     "hyphens": (page(at(50, 700, "con-") + at(50, 688, "tract 10-") + at(50, 676, "12")), "contract 10-\n12"),
     "bitmap font": (page(at(50, 700, "o\x1b"), font=renamed("27 /a27 111 /a111")), "off"),
+    "an unlisted name of a currency": (page(at(50, 700, "*12"), font=renamed("42 /dollarsign")), "$12"),
+    "private characters of the font Symbol": (
+        page(at(50, 700, "\0\1\0\2\0\3"), to_unicode(*"\uf0b7A\uf8e8"), font=MAPPED),
+        "•A®",
+    ),
     "an icon": (page(at(50, 700, "* Call us"), font=renamed("42 /handset")), "\ufffd Call us"),
     "built-in encoding": (
         page(

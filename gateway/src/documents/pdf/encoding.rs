@@ -110,8 +110,8 @@ fn text_of_name(name: &str) -> Option<String> {
     let listed = |name: &str| {
         glyphname_to_unicode(name).or_else(|| TEX_NAMES.iter().find(|entry| entry.0 == name).map(|entry| entry.1))
     };
-    // The glyph list gives private characters to small capitals and old-style digits.
-    let mut variants = TEX_SIZES.iter().chain(&["small", "oldstyle"]);
+    // The glyph list gives private characters to small capitals and old-style digits, and lacks names like `dollarsign`.
+    let mut variants = TEX_SIZES.iter().chain(&["small", "oldstyle", "sign"]);
     if let Some(text) = variants.find_map(|suffix| listed(name.strip_suffix(suffix)?)).or_else(|| listed(name)) {
         return Some(if name.ends_with("small") { text.to_lowercase() } else { text.to_owned() });
     }

@@ -139,6 +139,11 @@ pub fn as_typed(text: &str) -> Rc<str> {
     for letter in text.chars() {
         match letter {
             '\u{2f00}'..='\u{2fdf}' | '\u{fb00}'..='\u{fdff}' | '\u{fe70}'..='\u{fefc}' => typed.extend(letter.nfkc()),
+            // The font Symbol has private characters for these.
+            '\u{f0b7}' => typed.push('•'),
+            '\u{f6d9}' | '\u{f8e9}' => typed.push('©'),
+            '\u{f6da}' | '\u{f8e8}' => typed.push('®'),
+            '\u{f6db}' | '\u{f8ea}' => typed.push('™'),
             // A soft hyphen is drawn only where it is visible.
             '\u{ad}' => typed.push('-'),
             _ if letter.is_whitespace() => typed.push(' '),

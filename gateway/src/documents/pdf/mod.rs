@@ -11,6 +11,7 @@ mod font;
 mod formulas;
 mod grid;
 mod hyphens;
+mod labelled;
 mod layout;
 mod line;
 mod objects;

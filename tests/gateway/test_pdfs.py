@@ -291,6 +291,10 @@ TEXTS = {
     ),
     "fields": (filled_in(), "Name Ada\nCity 北京"),
     "stale fields": (filled_in("/AcroForm << /NeedAppearances true >>"), "Name Eve\nCity 北京"),
+    "a tall field of one line": (
+        page(at(50, 600, "Note"), entries="/Annots [<< /Subtype /Widget /FT /Tx /Rect [90 578 200 628] /V (Call) >>]"),
+        "Note Call",
+    ),
     "a list box without a choice": (list_box(""), "Name\nCity ☐ Rome ☐ Oslo ☐ Bern"),
     "a list box with two choices": (list_box("/V [(Rome) (no)]"), "Name\nCity ☒ Rome ☒ Oslo ☐ Bern"),
     "a list box whose drawing marks no choice": (

@@ -5,6 +5,7 @@ use hayro_syntax::object::{Array, Dict, Object};
 use super::encoding::name;
 use super::objects::{self, inherited};
 
+const MULTILINE: i32 = 1 << 12;
 /// The flag of a field whose value viewers conceal.
 const PASSWORD: i32 = 1 << 13;
 /// The flag of a list that drops down, and otherwise shows only its value.
@@ -20,6 +21,11 @@ struct Choice {
 pub fn is_list_box(field: &Dict<'_>) -> bool {
     let kind = inherited(field, "FT").and_then(Object::into_name);
     kind.is_some_and(|kind| *kind == *b"Ch") && flags(field) & COMBO == 0 && !choices(field).is_empty()
+}
+
+/// Viewers show a single line in the middle of its field, and anything else from the top.
+pub fn is_centred(field: &Dict<'_>) -> bool {
+    name(field, "Subtype") == "Widget" && flags(field) & MULTILINE == 0 && !is_list_box(field)
 }
 
 pub fn text(field: &Dict<'_>) -> Option<String> {

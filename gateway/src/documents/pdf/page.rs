@@ -101,7 +101,11 @@ impl<'a> Interpreter<'a> {
                 && let Some(value) = fields::text(&annotation)
             {
                 let area = transform.transform_rect_bbox(area);
-                let start = Point::new(area.x0, area.y1.min(area.y0 + 1.2 * FIELD_FONT_SIZE));
+                let base = match fields::is_centred(&annotation) {
+                    true => area.center().y + 0.35 * FIELD_FONT_SIZE,
+                    false => area.y0 + 1.2 * FIELD_FONT_SIZE,
+                };
+                let start = Point::new(area.x0, area.y1.min(base));
                 let glyph = Glyph::new(as_typed(&value), start, Vec2::new(1., 0.), area.width(), FIELD_FONT_SIZE);
                 self.glyphs.push(glyph);
             }

@@ -25,7 +25,7 @@ fn manifest() -> Manifest {
         id: "conversation".to_owned(),
         durability: Durability::Durable,
         closed: false,
-        ttl_ms: 5,
+        ttl_ms: 3_600_000,
         priority: -1,
         pinned: None,
         finished: false,

@@ -57,8 +57,8 @@ class SiteFolder:
         if copy.suffix == ".md":
             copy.write_text(self._page(source), encoding="utf-8")
         elif copy.suffix == ".txt":
-            # Without a byte order mark, browsers guess the encoding.
-            copy.write_text(self._plain_text(source), encoding="utf-8-sig")
+            # Without a byte order mark, browsers guess the encoding. Parsers of JSON refuse the mark.
+            copy.write_text(self._plain_text(source), encoding="utf-8" if source.suffix == ".json" else "utf-8-sig")
         else:
             shutil.copyfile(source, copy)
         return copy

@@ -1,5 +1,6 @@
 """What `make docs` gives to the site's generator. The slow suite `site` runs the generator itself."""
 
+import json
 import os
 import re
 import subprocess
@@ -35,6 +36,12 @@ def test_links_out_of_the_manual_lead_to_copies_and_code_stays_as_it_is(tmp_path
     assert (tmp_path / "site/README.md").read_text() == "[news](repository/NEWS.md#new)" + rest
     assert (tmp_path / "site/repository/NEWS.md").read_text() == "[back](../README.md#top) [`code`](lib.rs.txt)"
     assert (tmp_path / "site/repository/lib.rs.txt").read_text("utf-8-sig") == "// 5 µs"
+
+
+def test_the_copy_of_a_json_file_can_be_parsed(tmp_path):
+    (tmp_path / "vectors.json").write_text('{"tokens": 16}')
+    copy_of(tmp_path, "[vectors](../vectors.json)")
+    assert json.loads((tmp_path / "site/repository/vectors.json.txt").read_text()) == {"tokens": 16}
 
 
 @pytest.mark.parametrize("link", ["missing.md", "../.."])

@@ -91,7 +91,7 @@ pub(crate) struct ClientInner {
 
 /// The attempts of one call.
 pub(crate) struct Tries<'a> {
-    shared: &'a ClientInner,
+    pub(crate) shared: &'a ClientInner,
     deadline: Instant,
     made: u32,
     hellos: u32,

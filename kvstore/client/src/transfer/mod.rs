@@ -34,7 +34,6 @@ use crate::get::item::{GetItem, GetResult};
 use crate::namespace::Namespace;
 use crate::put::{PartOutcome, Put, PutData};
 use crate::region::MemorySlice;
-use crate::transport::Safety;
 
 impl Namespace {
     /// Reads parts into regions, one slice per item.
@@ -98,17 +97,8 @@ impl Namespace {
         let mut progress = PutProgress::of(put);
         while !progress.is_done() {
             let asked = progress.next_step(put, &shared.hello());
-            match self.store_prefix(&mut state, asked).await {
-                Ok((granted, some)) => progress.advance(granted, some),
-                // The step can be repeated: the parts that a failed attempt stored are present then.
-                Err(e) => {
-                    let Err(e) = state.tries.retry(e, Safety::Repeatable).await else { continue };
-                    if progress.left.start == 0 {
-                        shared.miss(e.clone())?;
-                    }
-                    progress.refuse_rest(e);
-                }
-            }
+            let step = self.store_prefix(&mut state, asked).await;
+            progress.record_step(step, &mut state.tries).await?;
         }
         if !state.leases.is_empty() {
             self.client.post(v1::ReleaseRequest { lease_ids: state.leases, ..Default::default() }, call).await;

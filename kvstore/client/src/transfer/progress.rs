@@ -6,10 +6,10 @@ use std::ops::Range;
 use super::reserve::blocks_of_call;
 use crate::call::Call;
 use crate::connection::Greeting;
-use crate::error::Error;
+use crate::error::{Error, Result};
 use crate::namespace::Namespace;
 use crate::put::{PartOutcome, Put, PutData};
-use crate::transport::Tries;
+use crate::transport::{Safety, Tries};
 
 /// What the steps of a put through the socket or from registered memory have in common.
 pub(super) struct PutCall<'a, D> {
@@ -23,6 +23,7 @@ pub(super) struct PutCall<'a, D> {
 
 /// Collects the results for consecutive blocks of a put.
 pub(super) struct PutProgress {
+    first_block: usize,
     /// The blocks without a result.
     pub(super) left: Range<usize>,
     /// One result for each part of the blocks before them.
@@ -37,7 +38,7 @@ impl PutProgress {
 
     pub(super) fn of_blocks<D>(put: &Put<D>, blocks: Range<usize>) -> Self {
         let total_parts = put.blocks[blocks.clone()].iter().map(|block| block.parts.len()).sum();
-        Self { left: blocks, outcomes: Vec::new(), total_parts }
+        Self { first_block: blocks.start, left: blocks, outcomes: Vec::new(), total_parts }
     }
 
     pub(super) fn is_done(&self) -> bool {
@@ -59,6 +60,29 @@ impl PutProgress {
             self.outcomes.reserve(self.total_parts.saturating_sub(self.outcomes.len()));
             self.outcomes.extend(outcomes);
         }
+    }
+
+    /// Records how a step has ended. A failed one is repeated as long as `tries` allows, which is safe because the next attempt finds
+    /// the parts that it has stored.
+    ///
+    /// # Errors
+    /// The first step has failed, and the client does not treat its error as a miss.
+    pub(super) async fn record_step(
+        &mut self,
+        step: Result<(usize, Vec<PartOutcome>)>,
+        tries: &mut Tries<'_>,
+    ) -> Result<()> {
+        match step {
+            Ok((granted, outcomes)) => self.advance(granted, outcomes),
+            Err(error) => {
+                let Err(error) = tries.retry(error, Safety::Repeatable).await else { return Ok(()) };
+                if self.left.start == self.first_block {
+                    tries.shared.miss(error.clone())?;
+                }
+                self.refuse_rest(error);
+            }
+        }
+        Ok(())
     }
 
     /// Ends the put by refusing all parts that have no result.

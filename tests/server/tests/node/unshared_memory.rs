@@ -205,3 +205,51 @@ async fn a_put_that_outlives_its_server_leaves_only_right_bytes() {
         assert!(got[..kept].iter().all(GetResult::is_hit), "{point}: {got:?}");
     }
 }
+
+/// A node that lends no slots for a put of several blocks, so that they pass through chunks.
+fn without_loans(environment: Vec<(String, String)>) -> Node {
+    let limits = "max_mapped_bytes = \"2MiB\"\n".into();
+    Node::start(Options { dram_bytes: 256 << 20, limits, environment, ..Options::default() })
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn more_puts_than_there_are_chunks_all_store_their_blocks() {
+    let node = without_loans(Vec::new());
+    let ns = super::namespace(&node.client().await, &layouts::any_size(BYTES as u64)).await;
+    let prefixes = Vec::from_iter((1..=6).map(|prefix| payload::prefix(prefix, 16)));
+    let puts = Vec::from_iter(prefixes.iter().map(|keys| put_of(keys)));
+    let call = Call::default();
+    for outcomes in futures_util::future::join_all(puts.iter().map(|put| ns.put_from(put, &call))).await {
+        let outcomes = outcomes.unwrap();
+        assert!(outcomes.len() == 16 && outcomes.iter().all(PartOutcome::is_kept), "{outcomes:?}");
+    }
+    for keys in &prefixes {
+        assert!(get(&ns, keys).await.iter().all(GetResult::is_hit));
+    }
+    leaks::nothing_is_held(ns.client()).await;
+}
+
+#[tokio::test]
+async fn a_put_through_chunks_keeps_the_prefix_before_a_failure_and_refuses_the_rest() {
+    const BLOCKS_OF_A_CHUNK: usize = (8 << 20) / BYTES;
+    for stored_chunks in [0, 2] {
+        let point = format!("put_from.reserved:{}", stored_chunks + 1);
+        let mut node = without_loans(vec![("KVKEEP_FAILPOINT".into(), point)]);
+        let layout = layouts::any_size(BYTES as u64);
+        let keys = payload::prefix(1, 5 * BLOCKS_OF_A_CHUNK as u64);
+        let ns = super::namespace(&node.client().await, &layout).await;
+        if !ns.client().route().unwrap().regions {
+            // Over TCP, no put passes through chunks.
+            return;
+        }
+        let result = ns.put_from(&put_of(&keys), &Call::default()).await;
+        let expected = Vec::from_iter((0..keys.len()).map(|n| n < stored_chunks * BLOCKS_OF_A_CHUNK));
+        let kept = result.ok().map(|outcomes| Vec::from_iter(outcomes.iter().map(PartOutcome::is_kept)));
+        assert_eq!(kept, (stored_chunks > 0).then(|| expected.clone()));
+        node.kill();
+        node.options_mut().environment.clear();
+        node.restart();
+        let got = get(&super::namespace(&node.client().await, &layout).await, &keys).await;
+        assert_eq!(Vec::from_iter(got.iter().map(GetResult::is_hit)), expected);
+    }
+}

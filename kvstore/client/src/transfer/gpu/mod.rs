@@ -20,8 +20,7 @@ use kvkeep_proto::v1;
 
 use self::call::DeviceCall;
 use self::save::save_chunk;
-use super::progress::PutProgress;
-use super::staging::{StagedCall, transfer_chunks};
+use super::staging::{StagedCall, outcomes_of_chunks, transfer_chunks};
 use crate::call::Call;
 use crate::error::{Error, Result};
 use crate::get::item::{GetItem, GetResult};
@@ -197,18 +196,8 @@ impl Namespace {
             };
             let state = DeviceCall { staged, order: &fenced.0, tier, staging };
             let saves = transfer_chunks(&chunks, staged.window(), |chunk| save_chunk(self, &state, put, chunk));
-            let saved: Vec<Result<Vec<PartOutcome>>> = saves.await;
-            if saved.iter().all(Result::is_err) {
-                return saved.into_iter().collect::<Result<Vec<_>>>().map(|_| Vec::new());
-            }
-            let outcomes = saved.into_iter().zip(chunks).flat_map(|(saved, chunk)| {
-                saved.unwrap_or_else(|error| {
-                    let mut failed = PutProgress::of_blocks(put, chunk);
-                    failed.refuse_rest(error);
-                    failed.outcomes
-                })
-            });
-            Ok(outcomes.collect())
+            let saved = saves.await;
+            outcomes_of_chunks(put, chunks, saved)
         })
     }
 }

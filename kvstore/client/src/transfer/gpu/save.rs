@@ -26,7 +26,7 @@ use crate::region::staging::StagedPart;
 use crate::transfer::pinning::pin_new_files;
 use crate::transfer::progress::PutProgress;
 use crate::transfer::reserve::{ReleasedAtEnd, any_throttled, read_commit, read_reserve};
-use crate::transport::{BlockRequest as _, Safety, Tries, bounded};
+use crate::transport::{BlockRequest as _, Tries, bounded};
 
 const METHOD: &str = "put_from_device";
 
@@ -47,16 +47,8 @@ pub(super) async fn save_chunk(
     let mut progress = PutProgress::of_blocks(put, blocks);
     while !progress.is_done() {
         let asked = progress.next_step(put, &shared.hello());
-        match save.step_in_turn(asked).await {
-            Ok((granted, some)) => progress.advance(granted, some),
-            Err(error) => {
-                let Err(error) = save.tries.retry(error, Safety::Repeatable).await else { continue };
-                if progress.outcomes.is_empty() {
-                    shared.miss(error.clone())?;
-                }
-                progress.refuse_rest(error);
-            }
-        }
+        let step = save.step_in_turn(asked).await;
+        progress.record_step(step, &mut save.tries).await?;
     }
     Ok(progress.outcomes)
 }

@@ -10,6 +10,7 @@
 //! Whatever these paths cannot do goes through the socket.
 
 mod lent_put;
+mod staged_put;
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -23,6 +24,7 @@ use kvkeep_proto::v1;
 use tokio::time::Instant;
 
 use self::lent_put::put_on_loan;
+use self::staged_put::StagedPut;
 use super::progress::PutProgress;
 use super::staging::{StagedCall, transfer_chunks};
 use crate::call::Call;
@@ -300,52 +302,6 @@ impl<'a> HeapCall<'a> {
         let Some((pool, chunks)) = self.chunks_for(sizes.collect()).await else {
             return self.staging.namespace.store(put, &self.staging.rest()).await;
         };
-        let mut chunks = chunks.into_iter();
-        let mut progress = PutProgress::of(put);
-        let mut staged = self.stage(&pool, put, chunks.next()).await;
-        // The chunks are stored in the order of the prefix, each while the next one is filled.
-        while let Some((some, chunk)) = staged {
-            let blocks = some.blocks.len();
-            let storing = async move {
-                let call = self.staging.rest();
-                let storing = self.staging.namespace.store(&some, &call);
-                match chunk {
-                    Some(chunk) => chunk.lend(storing).await,
-                    None => storing.await,
-                }
-            };
-            let stored;
-            (stored, staged) = tokio::join!(storing, self.stage(&pool, put, chunks.next()));
-            match stored {
-                Ok(some) => progress.advance(blocks, some),
-                Err(error) if progress.outcomes.is_empty() => return Err(error),
-                Err(error) => {
-                    progress.refuse_rest(error);
-                    break;
-                }
-            }
-        }
-        Ok(progress.outcomes)
-    }
-
-    /// Copies some blocks into a chunk, and returns their put. Without a chunk, it names the memory of the engine.
-    async fn stage(
-        &self,
-        pool: &Arc<ChunkPool>,
-        put: &Put<MemorySlice>,
-        blocks: Option<Range<usize>>,
-    ) -> Option<(Put<MemorySlice>, Option<StagingChunk>)> {
-        let blocks = blocks?;
-        let from = Vec::from_iter(put.blocks[blocks.clone()].iter().flat_map(|b| &b.parts).map(|p| p.data.clone()));
-        let Some(chunk) = self.take(pool, Direction::Save).await else { return Some((put.staged(blocks, from), None)) };
-        let sizes = Vec::from_iter(from.iter().map(MemorySlice::len));
-        let places = chunk.slices(sizes.iter().copied());
-        let staged = put.staged(blocks, places.clone());
-        let copy = move |part: usize, range: Range<u64>| {
-            let (memory, offset) = places[part].start();
-            from[part].drain(range.start, range.end - range.start, (memory, offset + range.start as usize), None);
-        };
-        self.memory.copiers.run(sizes, copy).await;
-        Some((staged, Some(chunk)))
+        StagedPut::new(self, pool, put).store(chunks).await
     }
 }

@@ -223,7 +223,12 @@ fn the_verdict_is_relative_to_offloading_at_its_own_best_size() {
         ("--set offloading.dram=8G", "kvkeep", 8.0, "whereas vLLM's own offloading to DRAM does not pay for itself."),
         ("--sweep offloading.dram=8G,12G,24G", "kvkeep", 12.0, "whereas vLLM's own offloading to DRAM saves $19.39."),
         ("--set dram.price=0.1", "offloading", 16.0, "KVKeep would save only $0.0467 more."),
-        ("--min-hit-rate 80%", "kvkeep", 16.0, "vLLM's own offloading needs $189 a day."),
+        (
+            "--min-hit-rate 80%",
+            "kvkeep",
+            16.0,
+            "vLLM's own offloading needs 2 GPUs and 16 GiB of DRAM on one host for $189 a day.",
+        ),
         (
             "--min-hit-rate 80% --set offloading.dram=8G",
             "kvkeep",

@@ -61,8 +61,7 @@ pub fn of(plan: &Plan) -> Answer {
     let has = |format: &str| plan.sources.iter().any(|source| source.format == format);
     let has_only_lengths = [AZURE, BURSTGPT, LENGTHS].iter().any(|of| has(of.name));
     let is_generated = has(DESCRIPTION.name);
-    let generated =
-        "The requests are generated, so the hit rates are assumed. A trace of your traffic is more reliable.";
+    let generated = "The requests are generated from a description, which decides the hit rates. A trace of your traffic is more reliable.";
     let caveats =
         merge::assumptions(&plan.sources).into_iter().cloned().chain(is_generated.then(|| generated.to_owned()));
     let simulated = "Hits and times are simulated, and the times have not been checked on a real GPU.".to_owned();
@@ -170,7 +169,7 @@ fn by_goals(plan: &Plan) -> Decision {
         }
         None => {
             let offloading = match cheapest(plan, Side::Offloading) {
-                Some(setup) => format!("needs {} a day", setup.sheet.show("offloading.cost.total")),
+                Some(setup) => format!("needs {}", priced(setup, Side::Offloading)),
                 None => {
                     let sizes = plan.search.tried.iter().map(|tried| tried.setup[Setting::OffloadingDram]);
                     let largest = Unit::Bytes.show(sizes.fold(0.0, f64::max));

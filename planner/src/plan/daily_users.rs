@@ -72,13 +72,14 @@ pub fn add_figures(sheet: &mut Sheet, day: DailyTraffic, simulated_nodes: f64) {
 pub fn caveats(hour: &BusyHour, chosen: &Evaluation) -> Vec<String> {
     let Evaluation { sheet, setup, .. } = chosen;
     let mut caveats = vec![format!(
-        "The plan has {} {} for {} daily users. It assumes that each begins {} conversations a day (--conversations-per-user), and \
+        "The plan has {} {} for {} daily users. It assumes that each begins {} {} a day (--conversations-per-user), and \
          that the busiest hour has {} times the average load (--peak). On average, a conversation has {} requests of {} tokens, and the \
          median pause is {} (--workload {}).",
         sheet.show("gpus"),
         if sheet.value("gpus") > 1. { "GPUs" } else { "GPU" },
         sheet.show("users"),
         sheet.show("conversations_per_user"),
+        if sheet.value("conversations_per_user") == 1. { "conversation" } else { "conversations" },
         sheet.show("peak"),
         Unit::Number.show(hour.mean_turns),
         Unit::Count.show(sheet.value("input_tokens") / sheet.value("requests")),
@@ -87,8 +88,8 @@ pub fn caveats(hour: &BusyHour, chosen: &Evaluation) -> Vec<String> {
     )];
     if matches!(Setting::Engines.info().fallback, Fallback::Derived(how) if how == setup.origin(Setting::Engines)) {
         caveats.push(
-            "These GPUs suffice without KVKeep. To find out how few are enough with it, name a goal such as --max-ttft-p95, and add \
-             --sweep engines=FROM..TO."
+            "These GPUs suffice without KVKeep to stay within engine.load, although requests may wait long. To find out how few are \
+             enough with KVKeep, name a goal such as --max-ttft-p95, and add --sweep engines=FROM..TO."
                 .to_owned(),
         );
     }

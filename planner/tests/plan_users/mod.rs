@@ -60,6 +60,16 @@ fn the_verdict_names_what_distorts_it() {
 }
 
 #[test]
+fn one_gpu_and_one_conversation_are_named_in_the_singular() {
+    let folder = workload("turns = 1\nfirst_tokens = 1024\nadded_tokens = 1\npause_seconds = 1");
+    let command = "plan --users 400 --conversations-per-user 1 --workload own.toml --model llama-3.1-8b --policy lru \
+                   --set dram=8G --set nvme=1T";
+    let plan = json(folder.path(), command);
+    let stated = plan["decision"]["caveats"][0].as_str().unwrap();
+    assert!(stated.contains("has 1 GPU for") && stated.contains("begins 1 conversation a day"), "{stated}");
+}
+
+#[test]
 fn a_sample_of_the_hosts_has_the_hits_and_the_costs_of_all() {
     let folder = workload(
         "turns = { p50 = 3, p90 = 6 }\nfirst_tokens = { p50 = 2500, p90 = 5000 }\nadded_tokens = 700\n\

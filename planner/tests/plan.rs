@@ -229,6 +229,7 @@ fn the_verdict_is_relative_to_offloading_at_its_own_best_size() {
             16.0,
             "vLLM's own offloading needs 2 GPUs and 16 GiB of DRAM on one host for $189 a day.",
         ),
+        ("--min-hit-rate 80% --sweep engine.gpus=2,4", "kvkeep", 16.0, "needs 2 GPUs (engines: 1 x 2) and 16 GiB"),
         (
             "--min-hit-rate 80% --set offloading.dram=8G",
             "kvkeep",

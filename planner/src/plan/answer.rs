@@ -5,6 +5,7 @@ use std::fmt;
 use serde::Serialize;
 
 use super::figures::{Evaluation, Side};
+use super::search::SWEPT;
 use super::settings::Setting;
 use super::units::Unit;
 use super::{Plan, daily_users};
@@ -213,8 +214,16 @@ pub fn priced(setup: &Evaluation, side: Side) -> String {
     format!("{}{tiers} for {} a day", gpus(setup), setup.show(side, "cost.total"))
 }
 
+/// If the search tries engines of several sizes, the same number of GPUs can stand for different setups.
 fn gpus(setup: &Evaluation) -> String {
-    if setup.sheet.value("gpus") == 1.0 { "one GPU".to_owned() } else { format!("{} GPUs", setup.sheet.show("gpus")) }
+    let show = |name| setup.sheet.show(name);
+    if setup.sheet.value("gpus") == 1.0 {
+        "one GPU".to_owned()
+    } else if setup.setup.origin(Setting::EngineGpus) == SWEPT {
+        format!("{} GPUs (engines: {} x {})", show("gpus"), show("engines"), show("engine.gpus"))
+    } else {
+        format!("{} GPUs", show("gpus"))
+    }
 }
 
 fn tiers(setup: &Evaluation, side: Side) -> String {

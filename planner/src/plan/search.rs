@@ -14,6 +14,8 @@ use super::simulator::Simulator;
 use super::units::{Unit, is_bare};
 use crate::parallel;
 
+/// The origin of a setting that the search varies.
+pub const SWEPT: &str = "the best value of the search";
 /// Maximum number of setups in a search.
 const MAX_SETUPS: usize = 4096;
 /// Costs that differ by at most this factor count as equal when disks are compared.
@@ -139,7 +141,7 @@ pub fn run(simulator: &Simulator, given: &Setup, sweeps: &[Sweep], goals: Goals)
         );
         let with = |setup: &Setup, value: f64| {
             let mut setup = setup.clone();
-            setup.set(*setting, value, "the best value of the search");
+            setup.set(*setting, value, SWEPT);
             setup
         };
         setups = setups.iter().flat_map(|setup| values.iter().map(|value| with(setup, *value))).collect();

@@ -117,7 +117,7 @@ settings! {
     NvmePrice "nvme.price" Dollars [0.0, 1e9] [0.0005, 1.0] "$0.015/GiB/month" Value("0.015") "Price of one GiB of NVMe per month, if the disk lasts as long as its warranty.";
     NvmeEndurance "nvme.endurance" Number [TINY, ANY] [0.05, 100.0] "3" Value("3") "Drive writes per day that the warranty allows.";
     PromoteAtUse "nvme.promote_at_use" Count [0.0, 1e9] [0.0, 100.0] "3" Value("3") "A block on NVMe also gets into DRAM when it was used this many times, as in the settings of a node.";
-    CodecRatio "codec.ratio" Number [1.0, 100.0] [1.0, 8.0] "1.38" Value("1") "Factor by which blocks are smaller on NVMe. Set 1.38 for bf16, or 1.9 for near blocks. fp16 and fp8 have 1.";
+    CodecRatio "codec.ratio" Number [1.0, 100.0] [1.0, 8.0] "1.38" Value("1") "Factor by which blocks are smaller on NVMe. If the server compresses, it is about 1.38 for bf16, or 1.9 for near blocks. fp16 and fp8 have 1.";
     LinkRate "link.rate" BytesPerSecond [1.0, ANY] [1e8, 1e12] "100Gbit/s" Value("100Gbit/s") "Bandwidth of the network of one node.";
     LinkLatency "link.latency" Seconds [0.0, 3600.0] [0.0, 0.05] "1ms" Value("1ms") "Further time until a get from another node starts.";
     OffloadingDram "offloading.dram" Bytes [0.0, ANY] [1e8, 1e14] "256GiB" Derived("the best of the sizes that are tried for dram") "DRAM that the engines of one host divide among them if they use vLLM's own offloading instead of KVKeep.";

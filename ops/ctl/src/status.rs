@@ -157,7 +157,8 @@ pub fn next_step(benefit: &Value, namespaces: &[proto::NamespaceInfo], endpoint:
             "send the engine a prompt of more than {tokens} tokens. It looks up prompts that its own memory does not have"
         )),
         (_, _, Some(0)) => Some(
-            "all prompts were new so far. Repeat one after the engine has restarted: KVKeep still has it then"
+            "no prompt was found so far. Repeat one after the engine has restarted with the same model and settings. A change \
+             of those opens another namespace, as `kvkeep namespace list` shows"
                 .to_owned(),
         ),
         _ => None,
@@ -382,7 +383,10 @@ too late    no lookup, as far as the engines reported
         };
         assert!(next(&[], &["system/sessions"]).is_some_and(|next| next.contains("unix:/srv/kvkeepd.sock")));
         assert!(next(&[], &["llama"]).is_some_and(|next| next.contains("more than 16 tokens")));
-        assert!(next(&[traffic("llama", [0, 0, 0, 16])], &["llama"]).is_some_and(|next| next.contains("were new")));
+        assert!(
+            next(&[traffic("llama", [0, 0, 0, 16])], &["llama"])
+                .is_some_and(|next| next.contains("same model and settings"))
+        );
         assert_eq!(next(&[traffic("llama", [16, 0, 0, 0])], &["llama"]), None);
     }
 }

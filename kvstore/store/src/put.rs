@@ -10,6 +10,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use kvkeep_core::catalogue::NamespaceRecord;
 use kvkeep_core::checksum::RunningSums;
+use kvkeep_core::size::ByteSize;
 use kvkeep_core::{
     ChunkSums, Digest, Durability, Error, ErrorKind, GroupId, Handle, Instant, Key, LeaseId, Lifetime, PartId,
     PartMeta, RankId, RequestId, RequestInfo, Result, RetainedBy, Tier, Version,
@@ -195,7 +196,14 @@ impl BlockStore {
                         out.answers.push(answer);
                     }
                     Err(e) => {
-                        no_room = Some(e);
+                        let is_partly_granted = i == 0 && granted_bytes > 0;
+                        let never_fits = is_partly_granted
+                            && granted_bytes + u64::from(part.len) > self.reservations.lock().max_of_instance();
+                        no_room = Some(if never_fits {
+                            block_too_large(bytes, self.config.limits.max_reserved_bytes)
+                        } else {
+                            e
+                        });
                         break;
                     }
                 }
@@ -371,6 +379,13 @@ impl BlockStore {
             self.abandon(caller, reserved.into_iter());
         }
     }
+}
+
+/// Unlike `throttled`, this refusal tells a client that waiting for other writers cannot help.
+fn block_too_large(bytes: u64, max_reserved_bytes: ByteSize) -> Error {
+    let message = "the parts of a block together exceed half of limits.max_reserved_bytes: put them separately, or raise that \
+                   limit or dram.bytes";
+    Error::new(ErrorKind::TooLarge, message).with("bytes", bytes).with("limits.max_reserved_bytes", max_reserved_bytes)
 }
 
 /// A reserve that has not finished. If the call is cancelled, dropping this value abandons its reservations.

@@ -170,6 +170,11 @@ impl<S> Reservations<S> {
         (own == 0 || own + len <= left) && (of_tenant == 0 || of_tenant + len <= max)
     }
 
+    /// The most bytes that [`Self::has_room`] allows an instance in several reservations, even if nobody else has any.
+    pub fn max_of_instance(&self) -> u64 {
+        self.max_bytes / 2
+    }
+
     /// The end of the part's reservation, if it has one.
     pub fn in_progress(&self, part: &PartId) -> Option<Instant> {
         self.by_part.get(part).and_then(|id| self.entries.get(id)).map(|e| e.ends)

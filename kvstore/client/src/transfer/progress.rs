@@ -1,15 +1,23 @@
 //! A large put takes several steps, because the server grants only some blocks at a time. If a step fails, the blocks before it remain
 //! stored, so the caller gets their results, and a refusal for each remaining part.
+//!
+//! While other puts hold all reservations, the server refuses a step with `throttled`. A put that must keep its blocks then waits here,
+//! because on the server it would occupy a connection that those puts may need in order to commit.
 
 use std::ops::Range;
+use std::time::Duration;
 
-use super::reserve::blocks_of_call;
+use super::reserve::{blocks_of_call, is_throttled};
 use crate::call::Call;
 use crate::connection::Greeting;
+use crate::convert::Retention;
 use crate::error::{Error, Result};
 use crate::namespace::Namespace;
 use crate::put::{PartOutcome, Put, PutData};
 use crate::transport::{Safety, Tries};
+
+/// A waiting put gives up this long before its deadline, because a step that runs out of time counts as a failure of the server.
+const LAST_STEP_TIME: Duration = Duration::from_millis(250);
 
 /// What the steps of a put through the socket or from registered memory have in common.
 pub(super) struct PutCall<'a, D> {
@@ -29,6 +37,7 @@ pub(super) struct PutProgress {
     /// One result for each part of the blocks before them.
     pub(super) outcomes: Vec<PartOutcome>,
     total_parts: usize,
+    retention: Retention,
 }
 
 impl PutProgress {
@@ -38,7 +47,7 @@ impl PutProgress {
 
     pub(super) fn of_blocks<D>(put: &Put<D>, blocks: Range<usize>) -> Self {
         let total_parts = put.blocks[blocks.clone()].iter().map(|block| block.parts.len()).sum();
-        Self { first_block: blocks.start, left: blocks, outcomes: Vec::new(), total_parts }
+        Self { first_block: blocks.start, left: blocks, outcomes: Vec::new(), total_parts, retention: put.retention }
     }
 
     pub(super) fn is_done(&self) -> bool {
@@ -63,7 +72,7 @@ impl PutProgress {
     }
 
     /// Records how a step has ended. A failed one is repeated as long as `tries` allows, which is safe because the next attempt finds
-    /// the parts that it has stored.
+    /// the parts that it has stored. Waiting for other puts uses up none of these attempts.
     ///
     /// # Errors
     /// The first step has failed, and the client does not treat its error as a miss.
@@ -73,7 +82,13 @@ impl PutProgress {
         tries: &mut Tries<'_>,
     ) -> Result<()> {
         match step {
-            Ok((granted, outcomes)) => self.advance(granted, outcomes),
+            Ok((granted, outcomes)) => match self.reason_to_wait(&outcomes) {
+                None => self.advance(granted, outcomes),
+                Some((_, pause)) if tries.left("put").is_ok_and(|left| left > pause + LAST_STEP_TIME) => {
+                    tokio::time::sleep(pause).await;
+                }
+                Some((error, _)) => self.refuse_rest(error.clone()),
+            },
             Err(error) => {
                 let Err(error) = tries.retry(error, Safety::Repeatable).await else { return Ok(()) };
                 if self.left.start == self.first_block {
@@ -83,6 +98,13 @@ impl PutProgress {
             }
         }
         Ok(())
+    }
+
+    /// If a whole step was throttled and its blocks must not be dropped, returns the refusal and the pause that the server asks for.
+    fn reason_to_wait<'a>(&self, outcomes: &'a [PartOutcome]) -> Option<(&'a Error, Duration)> {
+        let Some(PartOutcome::Refused(error)) = outcomes.first() else { return None };
+        let must_wait = self.retention == Retention::Keep && outcomes.iter().all(is_throttled);
+        must_wait.then_some((error, error.retry_after()?))
     }
 
     /// Ends the put by refusing all parts that have no result.

@@ -186,6 +186,6 @@ fn read_result(result: v1::CommitResult) -> Result<PartOutcome> {
 }
 
 /// Whether the server has refused a part because of a limit that may soon have room again.
-pub(super) fn any_throttled(outcomes: &[PartOutcome]) -> bool {
-    outcomes.iter().any(|part| matches!(part, PartOutcome::Refused(error) if error.is_throttled()))
+pub(super) fn is_throttled(outcome: &PartOutcome) -> bool {
+    matches!(outcome, PartOutcome::Refused(error) if error.is_throttled())
 }

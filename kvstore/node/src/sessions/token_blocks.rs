@@ -25,7 +25,7 @@ use crate::cluster::{RemoteBlocks, whole};
 
 const NAMESPACE: &str = "system/sessions";
 
-/// Longest wait for free memory, or for another writer of the same block.
+/// Longest wait for free memory, for a reservation, or for another writer of the same block.
 const PUT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time between two attempts while another writer stores the same block.
 const RETRY_AFTER: Duration = Duration::from_millis(5);
@@ -167,7 +167,13 @@ impl TokenStore {
                     id
                 }
                 Some(PartAnswer::Upgrade(id)) => id,
-                Some(PartAnswer::Refused(error)) => return Err(error),
+                Some(PartAnswer::Refused(error)) => {
+                    if error.kind() != ErrorKind::Throttled || tokio::time::Instant::now() >= until {
+                        return Err(error);
+                    }
+                    tokio::time::sleep(error.retry_hint().unwrap_or(RETRY_AFTER)).await;
+                    continue;
+                }
                 Some(PartAnswer::InProgress { .. }) | None => {
                     if tokio::time::Instant::now() >= until {
                         let message = "the token ids could not be written in time; try again";

@@ -7,7 +7,7 @@
 //! - `access` tests roles, changes of tokens and certificates, and the audit log.
 //! - `transports`, `leases`, `tenants`, `quotas`, `events`, `capacity` and `promises` test transports, access, limits and
 //!   durability.
-//! - `many_tenants` tests how small and large tenants share DRAM.
+//! - `many_tenants` tests how small and large tenants share DRAM, and `reservation_limit` writers that wait for each other.
 //! - `statistics` and `traffic` test the numbers in a status, the metrics and the log, `traces` the spans of calls, and
 //!   `embedded` tests private servers.
 //! - `long_prompts` tests every call with a prompt of a million tokens, and `load_estimates` the verdict "load or recompute".
@@ -63,6 +63,7 @@ mod put_races;
 mod quotas;
 mod regions;
 mod released_data;
+mod reservation_limit;
 mod restart;
 mod session_loop;
 mod sessions;

@@ -12,7 +12,7 @@ use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 
 /// Not a multiple of a page or of a checksum's chunk.
-const BYTES: usize = (3 << 19) + 77;
+pub(super) const BYTES: usize = (3 << 19) + 77;
 const BLOCKS: usize = 20;
 
 fn heap(bytes: usize) -> Region {
@@ -31,7 +31,7 @@ fn slices(region: &Region, blocks: usize) -> Vec<MemorySlice> {
     (0..blocks).map(slice).collect()
 }
 
-fn put_of(keys: &[Bytes]) -> Put<MemorySlice> {
+pub(super) fn put_of(keys: &[Bytes]) -> Put<MemorySlice> {
     let from = heap(keys.len() * BYTES);
     keys.iter().enumerate().for_each(|(n, key)| from.write(n * BYTES, &payload::block(key, BYTES)));
     let blocks = keys.iter().cloned().zip(slices(&from, keys.len())).map(|(key, slice)| PutBlock::of(key, slice));

@@ -25,7 +25,7 @@ use crate::region::loan::BorrowedSlots;
 use crate::region::staging::StagedPart;
 use crate::transfer::pinning::pin_new_files;
 use crate::transfer::progress::PutProgress;
-use crate::transfer::reserve::{ReleasedAtEnd, any_throttled, read_commit, read_reserve};
+use crate::transfer::reserve::{ReleasedAtEnd, is_throttled, read_commit, read_reserve};
 use crate::transport::{BlockRequest as _, Tries, bounded};
 
 const METHOD: &str = "put_from_device";
@@ -75,7 +75,7 @@ impl ChunkSave<'_> {
         let together = timeout_at(staging.until, staged.reserving.read()).await.map_err(late)?;
         let (granted, outcomes) = self.step(&chunk, asked.clone()).await?;
         drop(together);
-        if any_throttled(&outcomes)
+        if outcomes.iter().any(is_throttled)
             && let Ok(_alone) = timeout_at(staging.until, staged.reserving.write()).await
         {
             return self.step(&chunk, asked).await;

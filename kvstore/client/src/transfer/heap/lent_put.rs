@@ -25,7 +25,7 @@ use crate::region::pinned_files::{FilesByNonce, PinnedFile};
 use crate::transfer::pinning::list_files;
 use crate::transfer::progress::PutProgress;
 use crate::transfer::reserve::{
-    RELEASE_TIMEOUT, ReleasedAtEnd, any_throttled, blocks_of_call, read_commit, read_reserve,
+    RELEASE_TIMEOUT, ReleasedAtEnd, blocks_of_call, is_throttled, read_commit, read_reserve,
 };
 use crate::transport::{BlockRequest as _, Tries, bounded};
 
@@ -135,7 +135,7 @@ impl LentPut<'_> {
         let Some((reply, slots)) = shared.block_answered(connection, answer)? else { return Ok(None) };
         let (granted, mut outcomes, reserved) = read_reserve(&self.put.blocks[asked], reply)?;
         let needed = reserved.iter().filter(|part| part.data.is_some()).map(|part| part.outcome);
-        if !needed.eq(slots.copies.iter().map(|copy| copy.item)) || any_throttled(&outcomes) {
+        if !needed.eq(slots.copies.iter().map(|copy| copy.item)) || outcomes.iter().any(is_throttled) {
             return Ok(None);
         }
         if !reserved.is_empty() {

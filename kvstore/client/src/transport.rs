@@ -92,6 +92,8 @@ pub(crate) struct ClientInner {
 /// The attempts of one call.
 pub(crate) struct Tries<'a> {
     pub(crate) shared: &'a ClientInner,
+    /// The time for all attempts together.
+    pub(crate) time_limit: Duration,
     deadline: Instant,
     made: u32,
     hellos: u32,
@@ -170,9 +172,11 @@ impl ClientInner {
     pub(crate) fn begin(&self, call: &Call) -> Tries<'_> {
         self.counts.lock().calls += 1;
         self.bucket.earn();
+        let time_limit = self.within(call);
         Tries {
             shared: self,
-            deadline: Instant::now() + self.within(call),
+            time_limit,
+            deadline: Instant::now() + time_limit,
             made: 1,
             hellos: 0,
             reconnected: false,

@@ -349,7 +349,8 @@ impl BlockStore {
     }
 
     fn too_much_reserved(&self) -> Error {
-        Error::new(ErrorKind::Throttled, "too many bytes are reserved and not committed (limits.max_reserved_bytes)")
+        let message = "too many bytes are reserved and not committed (limits.max_reserved_bytes): repeat the put, or run fewer at a time";
+        Error::new(ErrorKind::Throttled, message)
             .with("limits.max_reserved_bytes", self.config.limits.max_reserved_bytes)
             .retry_after(NO_ROOM_RETRY)
     }

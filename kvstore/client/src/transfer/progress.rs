@@ -16,8 +16,11 @@ use crate::namespace::Namespace;
 use crate::put::{PartOutcome, Put, PutData};
 use crate::transport::{Safety, Tries};
 
-/// A waiting put gives up this long before its deadline, because a step that runs out of time counts as a failure of the server.
-const LAST_STEP_TIME: Duration = Duration::from_millis(250);
+/// A waiting put gives up shortly before its deadline, because a step that runs out of time counts as a failure of the server.
+fn may_pause(pause: Duration, left: Duration, time_limit: Duration) -> bool {
+    const MAX_MARGIN: Duration = Duration::from_millis(250);
+    left > pause + MAX_MARGIN.min(time_limit / 10)
+}
 
 /// What the steps of a put through the socket or from registered memory have in common.
 pub(super) struct PutCall<'a, D> {
@@ -84,7 +87,7 @@ impl PutProgress {
         match step {
             Ok((granted, outcomes)) => match self.reason_to_wait(&outcomes) {
                 None => self.advance(granted, outcomes),
-                Some((_, pause)) if tries.left("put").is_ok_and(|left| left > pause + LAST_STEP_TIME) => {
+                Some((_, pause)) if tries.left("put").is_ok_and(|left| may_pause(pause, left, tries.time_limit)) => {
                     tokio::time::sleep(pause).await;
                 }
                 Some((error, _)) => self.refuse_rest(error.clone()),
@@ -111,5 +114,20 @@ impl PutProgress {
     pub(super) fn refuse_rest(&mut self, error: Error) {
         self.left.start = self.left.end;
         self.outcomes.resize(self.total_parts, PartOutcome::Refused(error));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_put_waits_for_most_of_a_short_or_long_deadline_and_leaves_time_for_its_last_step() {
+        let ms = Duration::from_millis;
+        for (time_limit, left, expected) in
+            [(200, 199, true), (200, 80, true), (200, 60, false), (60_000, 400, true), (60_000, 200, false)]
+        {
+            assert_eq!(may_pause(ms(50), ms(left), ms(time_limit)), expected, "{left} of {time_limit} ms");
+        }
     }
 }

@@ -5,6 +5,7 @@ import hashlib
 import json
 import shutil
 import subprocess
+import time
 
 import pytest
 from llama_stack import ONE_SLOT, Answer, Stack, ask
@@ -93,6 +94,8 @@ def test_a_database_reads_the_same_and_continues(engine, server, new_database, t
         assert without_additions(database.user(*words, *key), released) == released, words
     # The recorded times must not depend on today's date.
     database.query("UPDATE jobs SET due_at = 0")
+    age_ms = int(1000 * (time.time() - (tmp_path / "expected.json").stat().st_mtime))
+    database.query(f"UPDATE held_sessions SET expires_at = expires_at + {age_ms}")
     with connect(server, tmp_path.name) as namespace:
         for session in (expected["erased_session"], expected["held_session"]):
             namespace.sessions.open(session)

@@ -87,7 +87,9 @@ impl Config {
         );
         require!(
             limits.max_reserve_bytes.0 >= limits.max_part_bytes.0.min(arena / 4),
-            "limits.max_reserve_bytes must be at least limits.max_part_bytes, or 1/4 of dram.bytes if that is less",
+            "limits.max_reserved_bytes and limits.max_reserve_bytes must be at least limits.max_part_bytes, or 1/4 of dram.bytes \
+             if that is less",
+            limits.max_reserved_bytes,
             limits.max_reserve_bytes,
             limits.max_part_bytes
         );

@@ -554,6 +554,14 @@ mod tests {
         }
     }
 
+    #[test]
+    fn a_setting_that_caps_another_one_is_named_when_it_is_too_small() {
+        let mut config = resolved();
+        config.limits.max_reserved_bytes = ByteSize::mib(16);
+        let error = config.resolve().unwrap_err().to_string();
+        assert!(error.contains("limits.max_reserved_bytes=16MiB"), "{error}");
+    }
+
     proptest! {
         #[test]
         fn arbitrary_text_never_panics(text in "\\PC{0,200}") {

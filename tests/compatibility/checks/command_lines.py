@@ -16,11 +16,17 @@ ABOUT = """\
 COMMAND: FACT. The facts are a flag, with `=` if it takes a value and with each of its possible values; `$VARIABLE`;
 the number of positional arguments; and what the command requires. `global` also applies to all subcommands."""
 PROGRAMS = ("kvkeepd", "kvkeepctl", "kvkeep-agent", "kvkeep-bench", "kvkeep-gateway")
+POSTGRES_VARIABLES = ["PGHOST", "PGHOSTADDR", "PGPORT", "PGDATABASE", "PGUSER", "PGPASSWORD", "PGPASSFILE", "PGSERVICE"]
+POSTGRES_VARIABLES += ["PGSERVICEFILE", "PGSSLMODE", "PGSSLROOTCERT", "PGSSLCERT", "PGSSLKEY"]
 # Variables that no help lists, with the code that reads them.
 VARIABLES = {
     "kvkeepd": ("kvstore/node/src", ["KVKEEP_LOG"]),
-    "clients": ("kvstore/client/src", ["KVKEEP_ENDPOINT", "KVKEEP_TOKEN", "KVKEEP_CA", "KVKEEP_KVKEEPD"]),
-    "kvkeep-gateway": ("gateway/src", ["KVKEEP_ENGINE_KEY", "KVKEEP_API_KEY", "PGPASSWORD"]),
+    "clients": (
+        "kvstore/client/src",
+        ["KVKEEP_ENDPOINT", "KVKEEP_TOKEN", "KVKEEP_CA", "KVKEEP_KVKEEPD", "KVKEEP_TCP_THREADS", "KVKEEP_PLAIN_BLOCKS"],
+    ),
+    "kvkeep-agent": ("gpu-agent/src", ["KVKEEP_CUDA_AVOID"]),
+    "kvkeep-gateway": ("gateway/src", ["KVKEEP_ENGINE_KEY", "KVKEEP_API_KEY", *POSTGRES_VARIABLES]),
 }
 
 

@@ -49,6 +49,7 @@ class GatewayTour:
         self.start("with tenants, ", "--tokens-file=tokens")
         self.messages(key)
         self.start("with a database, ", "--database=chats.db")
+        self.send("GET /ready")
         self.responses()
         self.conversations()
         # From here on, the gateway also asks the engine in the background, which would take a scripted answer.
@@ -158,7 +159,7 @@ class GatewayTour:
         question = {"role": "user", "content": [{"type": "input_file", "file_id": self.ids["id"]}]}
         self.send("POST /v1/responses", TURN | {"input": [question], "conversation": conversation, "user": "ann"})
         self.send("POST /v1/responses", TURN | {"user": "ann", "prompt_cache_retention": "24h"})
-        for path in ("", "/ann/conversations", "/ann/export"):
+        for path in ("", "/ann", "/ann/conversations", "/ann/export"):
             self.send(f"GET /v1/users{path}")
         for line in ("list", "list ann", "export ann"):
             self.command(line)

@@ -12,8 +12,8 @@ from build import Build, read_baseline, run, write_baseline
 ADVICE = "Keep the old name or argument beside the new one. A new argument needs a default, and comes last."
 ABOUT = """\
 The public names of the Python package, with modules written as classes. Public are all names of `kvkeep` without a
-leading underscore, and those of the connectors that docs/, the examples or an `__all__` offer (OFFERED in
-python_api.py). The other modules of the connectors are internal. `options` has the options of each connector, and
+leading underscore, and those of `kvkeep.keys` and the connectors that docs/, the examples or an `__all__` offer (KEYS and
+OFFERED in python_api.py). The other modules of the connectors are internal. `options` has the options of each connector, and
 `hints` the fields and kinds of a request's hints."""
 
 # The names of the connectors that users write. Where only an engine calls the methods of a class, its constructor counts.
@@ -30,6 +30,7 @@ OFFERED = {
     "vllm_tier": {"KVKeepTier": "constructor", "layout_of": "members", "weights_id_of": "members"},
     "weights": {"of_weights": "members", "short": "members"},
 }
+KEYS = ("HASH_ALGORITHM", "Media", "block_keys", "weights_id")
 Kind = griffe.ParameterKind
 
 
@@ -98,6 +99,8 @@ def package_outline(build: Build) -> list[str]:
         member = package["_native"].members.get(name) or package.members.get(name)
         if member is not None and (not name.startswith("_") or name == "__version__") and not member.is_module:
             body += outline(name, member)
+    keys = package["keys"].members
+    body += block("keys", [line for name in KEYS if name in keys for line in outline(name, keys[name])])
     connectors = package["connectors"]
     inner = []
     present = {module.path.removeprefix("kvkeep.connectors.") for module in modules(connectors)}

@@ -67,16 +67,35 @@ session pin -n model fork
 session unpin -n model fork
 session hint -n model fork --due-in-s 5
 session close -n model fork
+session delete -n model fork --dry-run
 session delete -n model fork --yes
 archive restore chat --as restored
+archive prune --dry-run
 archive prune
+archive accept-loss --all --dry-run
 archive accept-loss --all --yes
+archive take-over --dry-run
 archive take-over --yes
+backup create backup --key-file key
+backup restore backup --key-file key --allow-non-empty
 token create team --file tokens
 token create other --file tokens
 token list --file tokens
 token hash --file tokens
 node drain 2 --cancel
+node show b
+"""
+# These follow the gateway's tour, which needs what they destroy.
+LAST_COMMANDS = """\
+namespace drop-blocks model --dry-run
+namespace drop-blocks model --yes
+namespace remove model --dry-run --force
+namespace remove model --yes --force
+encryption delete-keys default --dry-run
+encryption delete-keys default --yes
+node remove b --dry-run --force
+node remove b --yes --force
+node restore b
 """
 
 
@@ -113,13 +132,14 @@ class Tour:
 
     def bench(self, command: str, *flags: object) -> None:
         report = self.folder / f"{command}.json"
-        run(self.programs / "kvkeep-bench", command, *flags, "--json", report, cwd=self.folder)
+        run(self.programs / "kvkeep-bench", *command.split(), *flags, "--json", report, cwd=self.folder)
         self.printed[f"kvkeep-bench {command}"].append(json.loads(report.read_text()))
 
     def planner(self) -> None:
         (self.folder / "chat.toml").write_text(WORKLOAD)
         workload = ["--workload=chat.toml", "--model=qwen3-0.6b", "--set=nvme=256G"]
         self.bench("plan", *workload, "--sweep=dram=1G,2G", "--min-hit-rate=1%", "--max-ttft-p95=10s")
+        self.bench("plan --users 20", *workload)
         self.bench("plan-archive", "--model=qwen3-0.6b", "--users=1M")
         self.bench("plan-conversations", "--model=qwen3-0.6b", "--users=1M")
         self.planner_names = run(self.programs / "kvkeep-bench", "plan", "--list").stdout
@@ -168,6 +188,5 @@ class Tour:
             self.host, self.endpoint, self.printed["kvkeepctl token create other --file tokens"][0]["token"]
         )
         self.printed |= gateways.replies
-        self.ctl("namespace drop-blocks model --yes")
-        self.ctl("namespace remove model --yes --force")
-        self.ctl("encryption delete-keys default --yes")
+        for line in LAST_COMMANDS.splitlines():
+            self.ctl(line)

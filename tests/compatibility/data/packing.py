@@ -3,7 +3,7 @@
 import subprocess
 from pathlib import Path
 
-KEPT = ["expected.json", "data", "drives", "dram", "session", "archive", "master-key", "database"]
+KEPT = ["expected.json", "data", "drives", "dram", "session", "archive", "backup", "master-key", "database"]
 
 
 def pack(folder: Path, file: Path) -> None:

@@ -1,10 +1,12 @@
 """Writes the stored data of a release with its own programs, for tests/server/tests/node/released_data.rs.
 
-    PYTHONPATH=PACKAGE python3 tests/compatibility/data/write.py PROGRAMS tests/compatibility/data/VERSION [STUBS]
+../record-release runs it as
+
+    PYTHONPATH=PACKAGE python3 tests/compatibility/data/write.py PROGRAMS FOLDER/VERSION [STUBS]
 
 PACKAGE has the release's Python package, and PROGRAMS its kvkeepd and kvkeepctl. Each case becomes a tar file with what the
-release has stored (`data`, `dram`, `session`, `archive`, `drives`) and with `expected.json`, which describes it in the current words.
-Release 0.1.0 also needs grpcio-tools, and its folder tests/python as STUBS.
+release has stored (`data`, `dram`, `session`, `archive`, `backup`, `drives`) and with `expected.json`, which describes it in the current
+words. Release 0.1.0 also needs grpcio-tools, and its folder tests/python as STUBS.
 """
 
 import atexit
@@ -15,6 +17,8 @@ import subprocess
 import sys
 import tempfile
 import time
+import zlib
+from collections.abc import Callable
 from pathlib import Path
 
 import kvkeep
@@ -67,21 +71,21 @@ def payload(key, group, rank, size):
 class Namespace:
     """A namespace of the server, and the description of what it has stored."""
 
-    def __init__(self, server, tenant, name):
+    def __init__(self, server, tenant, name, weights_id="weights-1"):
         groups = [
             kvkeep.Group(4, ("up_to", 1 << 20), **keywords(ranks=2)),
             kvkeep.Group(8, 1024, rule=("window", 8), replicated=True),
         ]
         layout = getattr(kvkeep, own("KvLayout"))("model", groups, tp=2, prefill_us_per_token=9, **keywords(**TEXTS))
         client = kvkeep.Client(server.endpoint, token=TOKENS[tenant], **keywords(liveness_timeout=10))
-        self.handle = client.namespace(name, layout, "weights-1")
+        self.handle = client.namespace(name, layout, weights_id)
         assert self.handle.ready()
         topology = {"canonical": False, "tp": 2, "pp": 1, "cp": 1}
         self.expected = {
             "token": TOKENS[tenant],
             "name": name,
             "layout": {"model": "model", "groups": GROUPS, "topology": topology, "prefill_us_per_token": 9, **TEXTS},
-            "weights_id": "weights-1",
+            "weights_id": weights_id,
             "blocks": {},
             "gone": [],
             "sessions": {},
@@ -139,6 +143,19 @@ class Namespace:
         session = self.expected["sessions"][source]
         shorter = {"keys": session["keys"][:blocks], "token_ids": session["token_ids"][: 4 * blocks]}
         self.expected["sessions"][name] = session | shorter
+
+    def save(self, name: str, keys: list[str], durability: str | None = None, *, implicit: bool = False) -> None:
+        """Stores a whole conversation, whose token ids follow from its keys."""
+        token_ids = [zlib.crc32(f"{key}/{index}".encode()) for key in keys for index in range(4)]
+        encoded = [key.encode() for key in keys]
+        saved = self.handle.sessions.save(name, token_ids, encoded, durability=durability, implicit=implicit)
+        sessions = self.expected["sessions"]
+        if saved.branch:
+            sessions[saved.branch] = sessions[name]
+        sessions[name] = {"durable": durability == "durable", "keys": keys, "token_ids": token_ids, "content": []}
+        for key in keys:
+            self.expected["blocks"][key]["durable"] |= durability == "durable"
+        assert ("kvkeep.implicit" in saved.session.attributes) == implicit
 
     def describe(self):
         for name, session in self.expected["sessions"].items():
@@ -296,6 +313,50 @@ def owned(folder):
     return server, server.process.terminate
 
 
+def implicit(folder: Path) -> tuple[Server, Callable[[], None]]:
+    """Ten sessions are implicit, of which the first was used last. Two older ones were, until somebody asked to keep them."""
+    server = Server(folder, ["--nvme-bytes", "64MiB"])
+    fill(server)
+    other = server.namespaces[1]
+    names = ["pinned", "opened", *(f"request-{number}" for number in range(10))]
+    keys = {name: other.put(name, [200], "cached") for name in names}
+    for name in names[:2]:
+        other.save(name, keys[name], implicit=True)
+    other.handle.sessions.pin("pinned", "nvme")
+    other.handle.sessions.open("opened")
+    for name in [*names[2:], "request-0"]:
+        time.sleep(0.01)  # for each use to have a time of its own
+        other.save(name, keys[name], implicit=True)
+    return server, server.process.terminate
+
+
+def backup(folder: Path, encryption: tuple[str, ...] = ()) -> tuple[Server, Callable[[], None]]:
+    """Besides the usual sessions, it has a branch, an implicit session, a note and a quota."""
+    server = Server(folder, ["--nvme-bytes", "64MiB", *encryption])
+    fill(server)
+    other = server.namespaces[1]
+    first, second, edited = other.put("edited", [300] * 3, "cached")
+    other.save("edited", [first, second], "durable")
+    other.save("edited", [first, edited], "durable")
+    assert len(other.handle.sessions.branches("edited")) == 1
+    other.save("request", other.put("request", [200], "cached"), implicit=True)
+    other.expected["notes"] = {"probe": other.handle.note("probe", "Zoë, 日本")}
+    server.ctl("tenant", "set-quota", "acme", "--dram", "16MiB", "--nvme", "24MiB")
+    other.expected["quota"] = {"tenant": "acme", "dram": 16 << 20, "nvme": 24 << 20}
+    if encryption:
+        name, _, _ = other.handle.sessions.open_private("diary", durability="durable")
+        private = Namespace(server, "acme", name, other.expected["weights_id"])
+        private.save("diary", private.put("diary", [500, 500], "cached"), "durable")
+    server.ctl("backup", "create", "backup", *encryption)
+    return server, server.process.terminate
+
+
+def encrypted_backup(folder: Path) -> tuple[Server, Callable[[], None]]:
+    """It also has a private session."""
+    (folder / "master-key").write_text("0123456789abcdef" * 4 + "\n")
+    return backup(folder, ("--key-file", "master-key"))
+
+
 def memory_only(folder):
     server = Server(folder, ["--no-nvme"])
     fill(server, nvme=False)
@@ -359,3 +420,7 @@ if OUTPUT.name not in ("0.1.0", "0.2.0"):
     write("idle", idle)
 if OUTPUT.name not in ("0.1.0", "0.2.0", "0.3.0"):
     write("owned", owned)
+if OUTPUT.name not in ("0.1.0", "0.2.0", "0.3.0", "0.4.0"):
+    write("implicit", implicit)
+    write("backup", backup)
+    write("encrypted-backup", encrypted_backup)

@@ -1,6 +1,6 @@
-"""Writes what the gateway of a release stores, for tests/gateway/test_released.py.
+"""Writes what the gateway of a release stores, for tests/gateway/test_released.py. ../record-release runs it as
 
-KVKEEP_PROGRAMS=PROGRAMS ops/dev/run --script tests/compatibility/data/write_gateway.py tests/compatibility/data/VERSION
+KVKEEP_PROGRAMS=PROGRAMS ops/dev/run --script tests/compatibility/data/write_gateway.py FOLDER/VERSION
 """
 
 import base64
@@ -17,15 +17,18 @@ from databases import Database, Postgres, Sqlite
 from inputs import about, pdf, user
 from llama_stack import ONE_SLOT, Stack, ask, continued, opening
 from packing import pack
+from plain_api import PlainApi, texts_of
 from programs import Gateway, Server, eventually, http
 from scripted_engine import MODEL, ScriptedEngine, call
 from sent_hints import hints_of
 from test_released import LLAMA_FIXTURES, last_prompt
 from tiny_models import write_model
+from write_schema import write_all
 
 OUTPUT = Path(sys.argv[1]).resolve()
 # That gateway has no database, and no tools but functions.
 FIRST = OUTPUT.name == "0.3.0"
+SHARES_HISTORY = OUTPUT.name not in ("0.3.0", "0.4.0")
 FOR_100_YEARS = ("--response-ttl", "36500days")
 SIZES = {"dram": "64MiB", "nvme": "64MiB"}
 TOOL = {"type": "function", "name": "weather", "parameters": {"type": "object"}}
@@ -139,6 +142,24 @@ def end_users(engine: ScriptedEngine, gateway: Gateway) -> dict:
     return describe(engine, gateway, paths, continuations) | sessions | {"resent": resent}
 
 
+def shared_history(engine: ScriptedEngine, gateway: Gateway) -> dict:
+    """Stores branches that inherit items which their conversations have deleted since, alone or with the conversation."""
+    api = PlainApi(gateway)
+    paths = []
+    continuations = []
+    for is_deleted in (False, True):
+        talk = api.conversation(items=user(f"Inherited {is_deleted}"))
+        first = api.ask("One", conversation=talk)
+        api.ask("Two", conversation=talk)
+        branch = api.ask("Other", first)["id"]
+        items = f"conversations/{talk}/items"
+        api.delete(f"conversations/{talk}" if is_deleted else f"{items}/{api.listed(items)[0]['id']}")
+        assert texts_of(api.listed(f"responses/{branch}/input_items"))[0] == f"Inherited {is_deleted}"
+        paths += [items, f"responses/{branch}", f"responses/{branch}/input_items"]
+        continuations.append({"previous_response_id": branch})
+    return describe(engine, gateway, paths, continuations)
+
+
 def in_database(database: Database, protection: str) -> None:
     """One conversation has moved from its session. An encrypted database also has plain texts from before its key."""
     with ScriptedEngine() as engine, Server(**SIZES) as server, tempfile.TemporaryDirectory() as temporary:
@@ -155,6 +176,9 @@ def in_database(database: Database, protection: str) -> None:
             key = ("--key-file", folder / "master-key")
         with Gateway(engine.url, server.endpoint, *database.flags, *FOR_100_YEARS, *key) as gateway:
             expected = joined(joined(expected, agents(engine, gateway)), end_users(engine, gateway))
+            if SHARES_HISTORY:
+                expected = joined(expected, shared_history(engine, gateway))
+                assert all(map(database.count, ("thread_branches", "thread_gaps", "file_uses")))
             assert gateway.stop() == 0
         # No gateway runs, so the deletion of this user's KV cache stays pending.
         database.user("erase", "eve", *key)
@@ -191,6 +215,8 @@ if __name__ == "__main__":
         with Postgres() as postgres, tempfile.TemporaryDirectory() as folder:
             in_database(Sqlite(Path(folder)), protection)
             in_database(postgres.new_database(), protection)
+    if SHARES_HISTORY:
+        write_all(OUTPUT / "schema")
     with tempfile.TemporaryDirectory() as folder:
         for name, (kind, *engine) in LLAMA_FIXTURES.items():
             llama_blocks(write_model(Path(folder, f"{name}.gguf"), kind), *engine)

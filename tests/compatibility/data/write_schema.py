@@ -1,4 +1,6 @@
-"""Writes databases with what the migration from schema 1 must handle: copied branches, free rows, and files without a named user.
+"""Writes databases with what a migration must handle: branches, deleted texts, and files without a named user.
+
+write_gateway.py does so for each release from 0.5.0 on. For programs with schema 1, the command is:
 
 KVKEEP_PROGRAMS=PROGRAMS ops/dev/run --script tests/compatibility/data/write_schema.py tests/compatibility/schemas/1
 """
@@ -19,7 +21,7 @@ from test_file_owners import store_uses
 from test_released import last_prompt
 
 
-def write(database: Database, protection: str, folder: Path) -> None:
+def write(database: Database, protection: str, folder: Path, output: Path) -> None:
     flags = ["--response-ttl", "36500days"]
     if protection == "encrypted":
         (folder / "master-key").touch(0o600)
@@ -37,12 +39,17 @@ def write(database: Database, protection: str, folder: Path) -> None:
         api.delete("users/nobody")
     (folder / "expected.json").write_text(json.dumps(expected))
     database.write_to(folder / "database")
-    pack(folder, Path(sys.argv[1]).resolve() / f"{database.kind}-{protection}.tar.gz")
+    pack(folder, output / f"{database.kind}-{protection}.tar.gz")
 
 
-if __name__ == "__main__":
+def write_all(output: Path) -> None:
+    output.mkdir(exist_ok=True)
     with Postgres() as postgres:
         for kind in ("plain", "encrypted"):
             for each in (Sqlite(postgres.temporary_folder()), postgres.new_database()):
                 with tempfile.TemporaryDirectory() as temporary:
-                    write(each, kind, Path(temporary))
+                    write(each, kind, Path(temporary), output)
+
+
+if __name__ == "__main__":
+    write_all(Path(sys.argv[1]).resolve())

@@ -1,7 +1,7 @@
 # One KVKeep server beside vLLM on a host with a GPU, and optionally the gateway. docs/getting-started/install.md has the commands.
 services:
   kvkeepd:
-    image: kvkeep:0.5.0
+    image: kvkeep:0.6.0
     # If you add --tokens-file, also add --require-call-tokens (docs/operation/security.md).
     command: [--dram-bytes, 16GiB, --nvme-bytes, 200GiB]
     shm_size: 17gb              # must be larger than --dram-bytes
@@ -57,7 +57,7 @@ services:
     # To serve other hosts, put tls.crt and tls.key into the folder tls, give the key to the user 7070 with mode 0600, and run
     #   export GATEWAY_HOST=0.0.0.0 GATEWAY_FLAGS='--tls-cert /tls/tls.crt --tls-key /tls/tls.key'
     profiles: [gateway]
-    image: kvkeep:0.5.0
+    image: kvkeep:0.6.0
     entrypoint: [kvkeep-gateway]
     command: --engine http://vllm:8000 --listen 0.0.0.0:8100 --metrics-listen 0.0.0.0:8101 ${GATEWAY_FLAGS:-}
     environment:

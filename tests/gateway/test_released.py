@@ -3,11 +3,13 @@
 import contextlib
 import hashlib
 import json
+import os
 import shutil
 import subprocess
 import time
 
 import pytest
+from compatibility.release_list import since
 from llama_stack import ONE_SLOT, Answer, Stack, ask
 from plain_api import files_in, serving
 from programs import REPOSITORY, Gateway, Server, eventually, http
@@ -17,9 +19,10 @@ from test_file_owners import assert_erases
 from tiny_models import write_model
 
 DATA = REPOSITORY / "tests/compatibility/data"
-# A release whose folder is missing must fail, so they are named here.
-RELEASES = sorted({"0.3.0", "0.4.0", *(file.parent.name for file in DATA.glob("*/conversations.tar.gz"))})
-LATER_RELEASES = [release for release in RELEASES if release != "0.3.0"]
+RELEASES = since("0.3.0")
+LATER_RELEASES = since("0.4.0")
+# tests/compatibility/future-clock sets these seconds since 1970.
+EARLIEST_TIME = int(os.environ.get("KVKEEP_TEST_EARLIEST_TIME", "0"))
 SIZES = {"dram": "64MiB", "nvme": "64MiB"}
 # The kind of model, the build and its flags.
 LLAMA_FIXTURES = {
@@ -72,6 +75,20 @@ def assert_continues(client, engine, expected):
         response = client.responses.create(model=MODEL, **fields)
         assert last_prompt(engine) == messages
         assert client.responses.retrieve(response.id).output_text == "re: Go on."
+        assert response.created_at >= EARLIEST_TIME, "the gateway does not see the shifted clock"
+
+
+def assert_branches_and_erases(api, engine, database, expected):
+    assert without_additions(api.export("cy"), expected["export"]) == expected["export"]
+    eventually(lambda: max(map(len, database.texts())) < 4096, every=0.2)
+    items = database.count("items")
+    for fields in expected["regenerations"]:
+        api.call("responses", fields)
+        assert last_prompt(engine) == expected["prompt"]
+    assert database.count("items") == items + 4
+    api.delete("users/cy")
+    assert b"Question" not in database.everything()
+    assert_erases(api, database, expected["own"], expected["others"])
 
 
 @pytest.mark.parametrize("release", RELEASES)
@@ -120,16 +137,22 @@ def test_the_first_schema_gains_the_owners_of_files_and_frees_its_space(engine, 
     assert database.count("kvkeep_schema") == 1
     assert max(map(len, database.texts())) > 300_000
     with serving(engine, database, *key) as api:
-        assert without_additions(api.export("cy"), expected["export"]) == expected["export"]
-        eventually(lambda: max(map(len, database.texts())) < 4096, every=0.2)
-        items = database.count("items")
-        for fields in expected["regenerations"]:
-            api.call("responses", fields)
-            assert last_prompt(engine) == expected["prompt"]
-        assert database.count("items") == items + 4
-        api.delete("users/cy")
-        assert b"Question" not in database.everything()
-        assert_erases(api, database, expected["own"], expected["others"])
+        assert_branches_and_erases(api, engine, database, expected)
+
+
+@pytest.mark.parametrize("protection", ["plain", "encrypted"])
+@pytest.mark.parametrize("release", since("0.5.0"))
+def test_a_database_keeps_its_shared_history_and_the_owners_of_files(
+    engine, new_database, tmp_path, release, protection
+):
+    database = new_database()
+    expected = unpack(release, f"schema/{database.kind}-{protection}", tmp_path)
+    database.read_from(tmp_path / "database")
+    key = ("--key-file", tmp_path / "master-key") if protection == "encrypted" else ()
+    assert database.count("thread_branches") > 0
+    assert files_in(database.user("export", "ada", *key)) == expected["own"]
+    with serving(engine, database, *key) as api:
+        assert_branches_and_erases(api, engine, database, expected)
 
 
 @contextlib.contextmanager

@@ -14,18 +14,14 @@ TIMEOUT_SECONDS = 300
 
 @dataclass(frozen=True)
 class Build:
-    """A checkout in which `make python` has run."""
+    """A checkout in which `make debug` has run, and the folder from which Python imports its `kvkeep`."""
 
     source: Path
+    package: Path = ROOT / "target/kvkeep-package"
 
     @property
     def programs(self) -> Path:
         return self.source / "target/debug"
-
-    @property
-    def package(self) -> Path:
-        """The folder from which Python imports `kvkeep`."""
-        return self.source / "target/kvkeep-package"
 
 
 def environment(**more: object) -> dict[str, str]:
@@ -66,8 +62,5 @@ def write_baseline(path: Path, about: str, lines: list[str], comment: str = "#")
     """Writes a baseline below a comment that says what it contains."""
     if not lines:
         raise RuntimeError(f"found nothing for the baseline {path}")
-    head = [
-        *about.splitlines(),
-        "Written by `ops/dev/run --script tests/compatibility/checks/record.py`. Do not edit it.",
-    ]
+    head = [*about.splitlines(), "Written by `make record-release`. Do not edit it."]
     path.write_text("\n".join([*(f"{comment} {line}".rstrip() for line in head), *lines, ""]))

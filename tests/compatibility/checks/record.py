@@ -1,4 +1,4 @@
-"""Writes the baseline of a release: `record.py VERSION CHECKOUT [CHECK ...]`."""
+"""Writes the baseline of a release for ../record-release: `record.py CHECKOUT PACKAGE FOLDER`."""
 
 import sys
 from pathlib import Path
@@ -10,7 +10,7 @@ import protocol
 import python_api
 import rust_sdk
 import settings
-from build import RELEASES, Build
+from build import Build
 
 # `old_clients` records with the messages that `protocol` has written.
 CHECKS = {
@@ -18,15 +18,10 @@ CHECKS = {
 }
 
 if __name__ == "__main__":
-    if len(sys.argv) < 3 or not CHECKS.keys() >= set(sys.argv[3:]):
-        sys.exit(
-            f"usage: ops/dev/run --script tests/compatibility/checks/record.py VERSION CHECKOUT [{' | '.join(CHECKS)} ...]"
-        )
-    build = Build(Path(sys.argv[2]).resolve())
-    release = RELEASES / sys.argv[1]
-    release.mkdir(parents=True, exist_ok=True)
-    for name in sys.argv[3:] or CHECKS:
-        CHECKS[name].record(build, release)
-        if found := CHECKS[name].breaks(build, release):
+    checkout, package, release = map(Path, sys.argv[1:])
+    build = Build(checkout, package)
+    for name, check in CHECKS.items():
+        check.record(build, release)
+        if found := check.breaks(build, release):
             sys.exit(f"the release fails its own baseline of {name}:\n" + "\n".join(found))
-        print(f"kvkeep: recorded {name} in {release}")
+        print(f"kvkeep: wrote the baseline of {name}", flush=True)

@@ -5,16 +5,15 @@ import sys
 import griffe
 import pytest
 from build import RELEASES, ROOT, Build, run
+from compatibility.release_list import since
 from record import CHECKS
 
 TODAY = Build(ROOT)
 STUBS = ROOT / "python/kvkeep/_native.pyi"
-# A release whose folder is missing must fail, so they are named here.
-VERSIONS = sorted({"0.2.0", "0.3.0", "0.4.0", *(folder.name for folder in RELEASES.glob("*"))})
 
 
 @pytest.mark.parametrize("check", CHECKS)
-@pytest.mark.parametrize("version", VERSIONS)
+@pytest.mark.parametrize("version", since("0.2.0"))
 def test_programs_of_a_release_keep_working(version, check):
     if found := CHECKS[check].breaks(TODAY, RELEASES / version):
         listed = "".join(f"  {text}\n" for text in found)

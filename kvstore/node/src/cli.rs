@@ -45,6 +45,8 @@ use crate::telemetry::plan_check::PlanCheck;
 const ABANDONED_EVERY: Duration = Duration::from_secs(60);
 /// Start of the name of every environment variable of KVKeep.
 const VARIABLE_PREFIX: &str = "KVKEEP_";
+/// Start of the variables of KVKeep's own tests, whose servers inherit them.
+const TEST_PREFIX: &str = "KVKEEP_TEST_";
 /// Variables that are no flags: the level of the log, and those of clients, which may run in the same environment.
 const OTHER_VARIABLES: [&str; 9] = [
     "KVKEEP_LOG",
@@ -206,7 +208,7 @@ fn check_environment(names: impl Iterator<Item = String>) -> anyhow::Result<()> 
     let command = command();
     let flags = command.get_arguments().filter_map(|flag| flag.get_env()?.to_str());
     let known: Vec<&str> = flags.chain(OTHER_VARIABLES).collect();
-    for name in names.filter(|name| name.starts_with(VARIABLE_PREFIX) && !known.contains(&name.as_str())) {
+    for name in names.filter(|name| is_unknown(name, &known)) {
         let similarity = |known: &str| {
             let [name, known] = [&name, known].map(|name| name.trim_start_matches(VARIABLE_PREFIX));
             strsim::normalized_damerau_levenshtein(name, known)
@@ -221,6 +223,10 @@ fn check_environment(names: impl Iterator<Item = String>) -> anyhow::Result<()> 
         );
     }
     Ok(())
+}
+
+fn is_unknown(name: &str, known: &[&str]) -> bool {
+    name.starts_with(VARIABLE_PREFIX) && !name.starts_with(TEST_PREFIX) && !known.contains(&name)
 }
 
 fn start(flags: Flags) -> anyhow::Result<()> {
@@ -411,5 +417,11 @@ mod tests {
         for name in ["KVKEEP_TOKENS_FILE", "KVKEEP_TOKEN", "KVKEEP_SERVICE_HOST", "KVKEEP_PORT_7070_TCP_ADDR", "PATH"] {
             check(name).unwrap();
         }
+    }
+
+    #[test]
+    fn variables_of_tests_cause_no_warning() {
+        assert!(!is_unknown("KVKEEP_TEST_PATIENCE", &[]));
+        assert!(is_unknown("KVKEEP_PATIENCE", &[]));
     }
 }

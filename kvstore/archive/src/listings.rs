@@ -320,9 +320,7 @@ mod tests {
             let _reader = archive.inventory();
             threads.spawn(|| archive.forget_unused(|_, _| false));
             // A writer that waits keeps further readers out.
-            while archive.inventory.try_read().is_some() {
-                std::thread::yield_now();
-            }
+            kvkeep_waiting::eventually_blocking("the writer waits", || archive.inventory.try_read().is_none());
             assert!(archive.known.try_lock().is_some());
         });
         assert_eq!(archive.inventory().within(None).count(), 0);

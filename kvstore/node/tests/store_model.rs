@@ -26,6 +26,7 @@ use kvkeep_store::lookup::Lookup;
 use kvkeep_store::put::{NewBlock, NewPart, PartAnswer, PutRequest};
 use kvkeep_store::reservations::ReservationId;
 use kvkeep_store::transfer::TransferReason;
+use kvkeep_waiting::{eventually, patience, stretched};
 use proptest::prelude::*;
 
 const PREFIXES: u8 = 6;
@@ -162,7 +163,7 @@ impl World {
         let data = bytes(prefix, index, writer, self.handle.weights_version.0);
         let durability = if durable { Durability::Durable } else { Durability::Cached };
         let wish = wish(self.handle, prefix, index, data.len(), durability);
-        let deadline = tokio::time::Instant::now() + Duration::from_secs(20);
+        let deadline = tokio::time::Instant::now() + stretched(Duration::from_secs(20));
         let reserves = self.node().blocks.reserve(CALLER, wish, deadline).await.unwrap();
         if let Some(lease) = reserves.lease {
             // The lease protects present blocks until an append. This test makes no append.
@@ -276,9 +277,10 @@ impl World {
                 let stopped = (Arc::downgrade(&old), Arc::downgrade(&old.blocks.counters));
                 drop(old);
                 // The old node releases its locks when its last task has ended.
-                while stopped.0.strong_count() + stopped.1.strong_count() > 0 {
-                    tokio::time::sleep(Duration::from_millis(1)).await;
-                }
+                eventually("the tasks of the old node end", async || {
+                    stopped.0.strong_count() + stopped.1.strong_count() == 0
+                })
+                .await;
                 self.node = Some(open(dir, NVME).await);
             }
         }
@@ -362,7 +364,7 @@ impl Client {
     async fn reserve(&self, index: u8, durability: Durability, keep: bool) -> PartAnswer {
         let wish = wish(self.handle, 0, index, self.part_bytes, durability);
         let wish = PutRequest { keep, unordered: true, parent: None, ..wish };
-        let deadline = tokio::time::Instant::now() + Duration::from_secs(60);
+        let deadline = tokio::time::Instant::now() + patience();
         let mut reserves = self.node.blocks.reserve(self.caller, wish, deadline).await.unwrap();
         if let Some(lease) = reserves.lease {
             self.node.blocks.leases.release(self.caller, &[lease], &[]);
@@ -394,14 +396,14 @@ impl Client {
 
     /// Puts the block until it is stored with this durability.
     async fn put_until_kept(&self, index: u8, durability: Durability) {
-        let until = std::time::Instant::now() + Duration::from_secs(30);
-        loop {
-            match self.put(index, durability, true).await {
-                Told::Kept(reached) if reached >= durability => return,
-                told => assert!(std::time::Instant::now() < until, "block {index} is not {durability:?}: {told:?}"),
-            }
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+        let what = format!("block {index} is {durability:?}");
+        // The compiler accepts the wait as `Send` only if its check borrows nothing.
+        let client = self.clone();
+        eventually(&what, async move || match client.put(index, durability, true).await {
+            Told::Kept(reached) if reached >= durability => Ok(()),
+            told => Err(told),
+        })
+        .await;
     }
 
     fn data(&self, index: u8) -> Vec<u8> {
@@ -557,7 +559,7 @@ async fn put_and_get_as_rank(client: &Client, rank: RankId, prefix: u8) -> usize
     let block = |index| NewBlock { key: key(prefix, index), parts: parts.clone(), token_ids: Arc::default() };
     let first = wish(client.handle, prefix, 0, len, Durability::Cached);
     let wish = PutRequest { blocks: (0..CHAIN_LEN).map(block).collect(), keep: true, ..first };
-    let deadline = tokio::time::Instant::now() + Duration::from_secs(60);
+    let deadline = tokio::time::Instant::now() + patience();
     let (mut upload, mut written) = (blocks.writer(client.caller), Vec::new());
     for (index, answer) in (0..).zip(blocks.reserve(client.caller, wish, deadline).await.unwrap().answers) {
         let PartAnswer::Slot(id) = answer else { panic!("{answer:?}") };

@@ -8,6 +8,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use kvkeep_rdma::{Card, CardOptions, ErrorKind, ProbeBuffer, RemoteAddress, Result, read_to_vec};
+use kvkeep_waiting::eventually;
 use slots::{Slot, connected, pattern};
 use tokio::time::sleep;
 
@@ -24,15 +25,6 @@ fn open(name: &str) -> Result<Card> {
 
 fn run(command: &str) {
     assert!(Command::new("sh").args(["-ec", command]).status().expect("a shell").success(), "{command}");
-}
-
-async fn eventually(condition: impl Fn() -> bool) {
-    let wait = async {
-        while !condition() {
-            sleep(Duration::from_millis(20)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(60), wait).await.expect("the condition holds");
 }
 
 #[tokio::test]
@@ -82,10 +74,10 @@ async fn a_cancelled_read_keeps_its_buffer_until_it_has_arrived_or_is_flushed() 
         assert!(!slot.is_released());
         if is_aborted {
             pair.abort();
-            eventually(|| slot.is_released()).await;
+            eventually("the slot is released", async || slot.is_released()).await;
         }
         far.connect(&pair.endpoint())?;
-        eventually(|| slot.is_released()).await;
+        eventually("the slot is released", async || slot.is_released()).await;
         // The card would repeat its request within this time.
         sleep(Duration::from_secs(1)).await;
         assert!(slot.is_released());
@@ -121,9 +113,10 @@ async fn errors_name_their_cause() -> Result<()> {
     let card = open("spare")?;
     assert_eq!(card.port().unwrap_err().kind, ErrorKind::PortDown);
     run("ip link set far up; ip link set near up");
-    eventually(|| card.port().is_err_and(|error| error.kind == ErrorKind::Address)).await;
+    eventually("the port has no address", async || card.port().is_err_and(|error| error.kind == ErrorKind::Address))
+        .await;
     run("ip address add 192.0.2.9/24 dev near");
-    eventually(|| card.port().is_ok()).await;
+    eventually("the port works again", async || card.port().is_ok()).await;
     let jumbo = open_with("spare", CardOptions { mtu: Some(4096), ..CardOptions::default() })?;
     assert_eq!(jumbo.port().unwrap_err().kind, ErrorKind::Mtu);
     run("ip link set far arp off");
@@ -143,6 +136,6 @@ async fn nothing_stays_open_after_the_last_read_of_a_dropped_card() -> Result<()
     assert_eq!(read.await.1.unwrap_err().kind, ErrorKind::Flushed);
     let is_device =
         |file: fs::DirEntry| fs::read_link(file.path()).is_ok_and(|path| path.to_string_lossy().contains("infiniband"));
-    eventually(|| !fs::read_dir("/proc/self/fd").unwrap().flatten().any(is_device)).await;
+    eventually("the device is closed", async || !fs::read_dir("/proc/self/fd").unwrap().flatten().any(is_device)).await;
     Ok(())
 }

@@ -1,13 +1,13 @@
 //! Tests of `kvkeepctl cluster status`, `node list` and `node show` with real servers.
 
 use std::process::{Command, Output};
-use std::time::{Duration, Instant};
 
 use kvkeep_client::{Call, LookupQuery};
 use kvkeep_core::Durability;
 use kvkeep_tests::cluster::Cluster;
 use kvkeep_tests::node::{Node, Options};
 use kvkeep_tests::{blocks, layouts, payload};
+use kvkeep_waiting::eventually;
 use serde_json::Value;
 
 fn ctl(node: &Node, args: &[&str]) -> Output {
@@ -37,15 +37,11 @@ async fn the_status_of_a_cluster_is_a_verdict_with_the_next_step() {
     assert!(shown["uptime_ms"].as_u64() > Some(0) && shown["tiers"][1]["free_bytes"].as_u64() > Some(0), "{shown}");
 
     cluster.nodes[1].kill();
-    let began = Instant::now();
-    let degraded = loop {
+    let degraded = eventually("the cluster is degraded", async || {
         let output = ctl(&cluster.nodes[0], &["cluster", "status"]);
-        if output.status.code() == Some(1) {
-            break output;
-        }
-        assert!(began.elapsed() < Duration::from_secs(20), "{output:?}");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    };
+        if output.status.code() == Some(1) { Ok(output) } else { Err(output) }
+    })
+    .await;
     let text = String::from_utf8_lossy(&degraded.stdout).into_owned();
     assert!(text.contains("node 2 (node-2) has not answered") && text.contains("node remove 2"), "{text}");
     assert_eq!(ctl(&cluster.nodes[0], &["node", "show", "2"]).status.code(), Some(3));
@@ -64,12 +60,12 @@ async fn the_list_counts_a_remote_hit_once_and_outlasts_a_node_that_hangs() {
     let client = cluster.nodes[1].client().await;
     let reader = blocks::namespace(&client, &layout).await;
     let query = LookupQuery { keys: keys.clone(), ..LookupQuery::default() };
-    let mut lookups = 1;
-    while reader.lookup(&query, &Call::default()).await.expect("a lookup").prefix_blocks == 0 {
-        assert!(lookups < 300, "the blocks are not advertised");
+    let mut lookups = 0;
+    eventually("the blocks are advertised", async || {
         lookups += 1;
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+        reader.lookup(&query, &Call::default()).await.expect("a lookup").prefix_blocks > 0
+    })
+    .await;
     assert_eq!(blocks::found(&reader, &keys[..3], BYTES).await, 3);
 
     cluster.nodes[2].pause();

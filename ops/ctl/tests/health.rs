@@ -3,7 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "all code here is a test, where an unwrap is an assertion")]
 
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use kvkeep_client::sessions::{Append, OpenSession};
 use kvkeep_client::{Call, Namespace};
@@ -12,6 +12,7 @@ use kvkeep_tests::blocks::{namespace, store};
 use kvkeep_tests::cluster::{Cluster, argument};
 use kvkeep_tests::node::{Node, Options};
 use kvkeep_tests::{layouts, payload};
+use kvkeep_waiting::{eventually_blocking, patience};
 
 const BYTES: usize = 4096;
 
@@ -24,15 +25,10 @@ fn ctl(node: &Node, command: &str) -> (i32, String) {
 
 /// Repeats a command until its output has a text, and returns its exit code.
 fn wait_for(node: &Node, command: &str, text: &str) -> i32 {
-    let began = Instant::now();
-    loop {
+    eventually_blocking(&format!("{command} says {text:?}"), || {
         let (code, output) = ctl(node, command);
-        if output.contains(text) {
-            return code;
-        }
-        assert!(began.elapsed() < Duration::from_secs(40), "{command} does not say {text:?}:\n{output}");
-        std::thread::sleep(Duration::from_millis(100));
-    }
+        if output.contains(text) { Ok(code) } else { Err(output) }
+    })
 }
 
 #[track_caller]
@@ -233,7 +229,7 @@ async fn fsck_outlasts_the_longest_deadline_of_the_server() {
         tokio::time::sleep(Duration::from_millis(1300)).await;
         cluster.nodes[1].resume();
     };
-    let call = Call::default().within(Duration::from_secs(60));
+    let call = Call::default().within(patience());
     let admin = admin.admin();
     let (checked, ()) = tokio::join!(admin.fsck(true, &call), resume);
     assert_eq!(checked.unwrap().gc_runs, 1, "all requests have waited for one check");

@@ -497,8 +497,10 @@ async fn dropped_blocks_are_freed_and_their_sessions_keep_the_token_ids() {
         assert!(retired.weights_current);
         assert_eq!(found(&retired, &keys, BLOCK_BYTES).await, 0);
         let is_free = |tier: &kvkeep_client::proto::TierStats| tier.used_bytes < 2 * BLOCK_BYTES as u64;
-        leaks::eventually(ns.client(), "only the token ids are left", |s| s.blocks == 1 && s.tiers.iter().all(is_free))
-            .await;
+        leaks::wait_for_stats(ns.client(), "only the token ids are left", |s| {
+            s.blocks == 1 && s.tiers.iter().all(is_free)
+        })
+        .await;
         store(&retired, &keys, BLOCK_BYTES, Durability::Durable).await;
     }
     node.kill();

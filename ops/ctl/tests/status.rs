@@ -1,12 +1,12 @@
 //! Tests of `kvkeepctl status` and `explain` with a real server.
 
 use std::process::{Command, Output};
-use std::time::{Duration, Instant};
 
 use kvkeep_client::{Call, GetItem, LookupQuery, Namespace, Put, PutBlock};
 use kvkeep_core::{Durability, KvLayout, RequestId};
 use kvkeep_tests::node::{Node, Options};
 use kvkeep_tests::{blocks, layouts, leaks, payload};
+use kvkeep_waiting::eventually;
 use serde_json::{Value, json};
 
 const BLOCK_BYTES: usize = 4096;
@@ -71,7 +71,7 @@ async fn load(node: &Node, ns: &Namespace, call: &Call, total: u64) -> Value {
     assert_eq!(ns.lookup(&LookupQuery::of(keys.clone()), call).await.expect("a lookup").prefix_blocks, 4);
     let items: Vec<_> = keys.into_iter().map(GetItem::of).collect();
     assert!(ns.get(&items, None, call).await.expect("a get").iter().all(|part| part.is_hit()));
-    leaks::eventually(ns.client(), "the load is counted", |stats| {
+    leaks::wait_for_stats(ns.client(), "the load is counted", |stats| {
         ["dram", "nvme"].map(|tier| stats.counters[&format!("kvkeep_loaded_{tier}_tokens_total")]).iter().sum::<u64>()
             >= total
     })
@@ -103,11 +103,7 @@ next step   to see the time of later loads, set prefill_us_per_token in LMCache'
     let measured = |compute_us_per_token| Call { compute_us_per_token, ..Call::default() };
     let put = blocks::put_of(&payload::prefix(2, 1), BLOCK_BYTES, Durability::Cached);
     ns.put(&put, &measured(1000)).await.expect("a put");
-    let until = Instant::now() + Duration::from_secs(30);
-    while !node.data_dir().join("compute-times").exists() {
-        assert!(Instant::now() < until, "the time was not written: {}", node.log());
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    eventually("the time is written", async || node.data_dir().join("compute-times").exists()).await;
     node.kill();
     node.restart();
     let ns = blocks::namespace(&node.client().await, &layout).await;

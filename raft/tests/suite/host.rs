@@ -1,7 +1,7 @@
 //! Tests of the threads: many groups at once, a full queue, a disk that fails, and a stop.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use kvkeep_raft::error::Result;
 use kvkeep_raft::settings::{MAX_COMMAND_BYTES, MAX_PROPOSALS};
@@ -10,6 +10,7 @@ use kvkeep_raft::{
     ErrorKind, GroupHandle, Journal, Keyspace, LocalNetwork, LogStore, MemLog, MemberChange, NoTransport, NodeId,
     Proposed, RaftGroupId, RaftHost, RaftSettings, RocksLog, StoreFault, WriteOp,
 };
+use kvkeep_waiting::eventually_blocking;
 use parking_lot::Mutex;
 
 use crate::sequence::{Sequence, View, block, command};
@@ -134,15 +135,14 @@ fn a_sync_that_fails_ends_every_group_and_nothing_is_acknowledged() {
     let e = ask(&one, 1).unwrap_err();
     assert_eq!(e.kind(), ErrorKind::Unknown, "{e}");
     // The other group uses the same log.
-    let refused = Instant::now() + Duration::from_secs(10);
-    let e = loop {
-        match ask(&two, 1) {
-            Err(e) if e.kind() == ErrorKind::Poisoned => break e,
-            Err(e) => assert!(matches!(e.kind(), ErrorKind::Unknown | ErrorKind::UnknownGroup), "{e}"),
-            Ok(_) => panic!("acknowledged on a poisoned log"),
+    let e = eventually_blocking("the group is poisoned", || match ask(&two, 1) {
+        Err(e) if e.kind() == ErrorKind::Poisoned => Some(e),
+        Err(e) => {
+            assert!(matches!(e.kind(), ErrorKind::Unknown | ErrorKind::UnknownGroup), "{e}");
+            None
         }
-        assert!(Instant::now() < refused);
-    };
+        Ok(_) => panic!("acknowledged on a poisoned log"),
+    });
     assert!(!e.is_retryable());
     assert!(!one.leads());
     assert_eq!(host.stop().unwrap_err().kind(), ErrorKind::Poisoned);
@@ -185,17 +185,6 @@ fn a_group_is_made_once_and_opened_once() {
     assert_eq!(stranger.err().unwrap().kind(), ErrorKind::Conflict, "a log of another node");
 }
 
-fn eventually<T>(what: &str, mut ready: impl FnMut() -> Option<T>) -> T {
-    let end = Instant::now() + Duration::from_secs(60);
-    loop {
-        if let Some(value) = ready() {
-            return value;
-        }
-        assert!(Instant::now() < end, "{what}: not within a minute");
-        std::thread::sleep(Duration::from_millis(5));
-    }
-}
-
 /// The same as a test in `cluster`, but with threads: a member joins, its first snapshot is interrupted, and the leader stops.
 #[test]
 fn a_member_joins_and_the_others_go_on_without_the_leader() {
@@ -221,14 +210,14 @@ fn a_member_joins_and_the_others_go_on_without_the_leader() {
     let mut append = |members: &[(RaftHost, GroupHandle, View)], count: usize| {
         for _ in 0..count {
             next += 1;
-            eventually("an append", || members.iter().find_map(|(_, handle, _)| ask(handle, next).ok()));
+            eventually_blocking("an append", || members.iter().find_map(|(_, handle, _)| ask(handle, next).ok()));
         }
     };
     append(&members, 200);
     network.cut_next_snapshot(2);
     members.push(start(3));
     let change = |members: &[(RaftHost, GroupHandle, View)], change: MemberChange| {
-        eventually("a change of members", || {
+        eventually_blocking("a change of members", || {
             let pending = members.iter().map(|(_, handle, _)| handle.change_members(vec![change]).unwrap().queued());
             pending.flatten().find_map(|pending| pending.wait().ok())
         })
@@ -236,16 +225,16 @@ fn a_member_joins_and_the_others_go_on_without_the_leader() {
     let new = NodeId::new(3).unwrap();
     change(&members, MemberChange::AddLearner(new));
     append(&members, 200);
-    eventually("the new member", || (members[2].1.applied() >= members[0].1.applied()).then_some(()));
+    eventually_blocking("the new member", || members[2].1.applied() >= members[0].1.applied());
     let changed = change(&members, MemberChange::AddVoter(new)).index;
     // A member that has not applied the change needs a majority of the old members. These are two, so it needs both.
-    eventually("the change everywhere", || members.iter().all(|(_, h, _)| h.applied() >= changed).then_some(()));
+    eventually_blocking("the change everywhere", || members.iter().all(|(_, h, _)| h.applied() >= changed));
 
-    let leader = eventually("a leader", || members.iter().position(|(_, handle, _)| handle.leads()));
+    let leader = eventually_blocking("a leader", || members.iter().position(|(_, handle, _)| handle.leads()));
     network.disconnect(members[leader].1.node());
     drop(members.remove(leader));
     append(&members, 20);
-    eventually("the same state", || (*members[0].2.lock() == *members[1].2.lock()).then_some(()));
+    eventually_blocking("the same state", || *members[0].2.lock() == *members[1].2.lock());
     let ids: std::collections::BTreeSet<_> = members[0].2.lock().iter().map(|item| item.id).collect();
     assert_eq!(ids.len(), 420, "an acknowledged append is missing");
 }

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use kvkeep_client::Call;
 use kvkeep_proto::v1::NodeInfo;
+use kvkeep_waiting::eventually;
 
 use crate::node::{Node, Options, address_to_keep};
 
@@ -76,7 +77,7 @@ impl Cluster {
     /// other. A node can get its vote before its first heartbeat has arrived, and gets no copies until then.
     ///
     /// # Panics
-    /// If this takes longer than 30 s.
+    /// If this takes too long.
     pub async fn wait_for_voters(&self, voters: &[u64]) {
         let began = Instant::now();
         let members = wait_for_members(&self.nodes[0], |members| {
@@ -89,7 +90,7 @@ impl Cluster {
     /// Waits until the first node counts this many nodes as serving, and until they know each other's free space.
     ///
     /// # Panics
-    /// If this takes longer than 30 s.
+    /// If this takes too long.
     pub async fn wait_until_serving(&self, nodes: usize) {
         let is_serving = |member: &&NodeInfo| member.state == "serving";
         let members =
@@ -121,15 +122,12 @@ impl Cluster {
 
 /// Returns the members of the cluster, as `node` sees them, when they meet a condition.
 async fn wait_for_members(node: &Node, condition: impl Fn(&[NodeInfo]) -> bool) -> Vec<NodeInfo> {
-    let (client, began) = (node.client().await, Instant::now());
-    loop {
+    let client = node.client().await;
+    eventually("the node sees the expected members", async || {
         let members = client.admin().nodes(&Call::default()).await.expect("the nodes can be listed");
-        if condition(&members) {
-            return members;
-        }
-        assert!(began.elapsed() < Duration::from_secs(30), "{members:?}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+        if condition(&members) { Ok(members) } else { Err(members) }
+    })
+    .await
 }
 
 fn write_secret(path: &PathBuf) {

@@ -2,8 +2,8 @@
 
 use std::path::Path;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
 
+use kvkeep_waiting::eventually;
 use opentelemetry_proto::tonic::collector::trace::v1::trace_service_server::{TraceService, TraceServiceServer};
 use opentelemetry_proto::tonic::collector::trace::v1::{ExportTraceServiceRequest, ExportTraceServiceResponse};
 use opentelemetry_proto::tonic::common::v1::any_value::Value;
@@ -13,9 +13,6 @@ use tokio::net::TcpListener;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::transport::{Identity, Server, ServerTlsConfig};
 use tonic::{Request, Response, Status};
-
-/// Time limit for a span to arrive.
-const MAX_WAIT: Duration = Duration::from_secs(30);
 
 /// A span, and the name of the node that has sent it.
 #[derive(Clone, Debug)]
@@ -87,16 +84,12 @@ impl Collector {
     /// # Panics
     /// If none arrives.
     pub async fn wait_for(&self, node: &str, name: &str) -> Vec<CollectedSpan> {
-        let since = Instant::now();
-        loop {
+        eventually(&format!("{node} sends the span {name}"), async || {
             let mut spans = self.spans();
             spans.retain(|span| (span.node.as_str(), span.span.name.as_str()) == (node, name));
-            if !spans.is_empty() {
-                return spans;
-            }
-            assert!(since.elapsed() < MAX_WAIT, "no span {name} of {node} in {:?}", self.spans());
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+            if spans.is_empty() { Err(self.spans()) } else { Ok(spans) }
+        })
+        .await
     }
 }
 

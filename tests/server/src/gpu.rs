@@ -7,13 +7,13 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::PathBuf;
 use std::ptr::NonNull;
 use std::sync::{Arc, LazyLock};
-use std::time::{Duration, Instant};
 
 use kvkeep_agent::cuda::{GpuMemory, PrimaryContext};
 use kvkeep_agent::device::CudaDevice;
 use kvkeep_client::region::device::{CopyEnd, CopyRun, Device as _, DeviceCopy, Direction};
 use kvkeep_client::region::staging::StagedDevice;
 use kvkeep_client::{MemorySlice, Region};
+use kvkeep_waiting::eventually_blocking;
 
 /// Size of a block.
 pub const BYTES: usize = 1 << 20;
@@ -133,13 +133,7 @@ impl EngineMemory {
         let copy = DeviceCopy { direction, runs, after: None, gate: Arc::default(), owner: Box::new(host.clone()) };
         // SAFETY: both regions exist until the end of the copy, and nobody else uses them.
         let mut end = unsafe { GPU.device.copy(copy) };
-        let began = Instant::now();
-        loop {
-            match end.try_recv() {
-                Ok(end) => return assert_eq!(end.unwrap(), CopyEnd::Copied),
-                Err(_) => assert!(began.elapsed() < Duration::from_secs(60), "the copy does not end"),
-            }
-            std::thread::sleep(Duration::from_micros(100));
-        }
+        let end = eventually_blocking("the copy ends", || end.try_recv());
+        assert_eq!(end.unwrap(), CopyEnd::Copied);
     }
 }

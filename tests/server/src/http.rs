@@ -4,10 +4,8 @@ use std::io::{self, Read as _, Write as _};
 use std::net::TcpStream;
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
 
-/// Time limit for a reply.
-const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
+use kvkeep_waiting::patience;
 
 /// A reply.
 #[derive(Clone, Debug)]
@@ -26,7 +24,7 @@ pub struct Reply {
 /// If there is no complete reply.
 pub fn request(address: &str, method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> io::Result<Reply> {
     let mut stream = TcpStream::connect(address)?;
-    stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
+    stream.set_read_timeout(Some(patience()))?;
     let has_host = headers.iter().any(|(name, _)| *name == "host");
     let host = (!has_host).then_some(("host", address));
     let headers: String =

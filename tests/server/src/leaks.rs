@@ -1,22 +1,24 @@
 //! Checks that a server without clients has released everything.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use kvkeep_client::{Call, Client};
 use kvkeep_core::Tier;
 use kvkeep_proto::v1;
+use kvkeep_waiting::{eventually_within, stretched};
 
 use crate::Node;
 
-/// Time limit for resources to be released. Grace periods and deadlines in tests are shorter.
-const LIVENESS_TIMEOUT: Duration = Duration::from_secs(20);
+/// Time limit for resources to be released. Grace periods and deadlines in tests are shorter, and leases are longer: one
+/// that only ends by expiring must fail the test.
+const MAX_RELEASE: Duration = Duration::from_secs(20);
 
 /// Waits until there are no reservations and leases.
 ///
 /// # Panics
 /// If this takes too long.
 pub async fn nothing_is_held(client: &Client) {
-    eventually(client, "reservations and leases end", |s| {
+    wait_for_stats(client, "reservations and leases end", |s| {
         s.reservations == 0 && s.reserved_bytes == 0 && s.leases == 0 && s.leased_blocks == 0
     })
     .await;
@@ -28,7 +30,7 @@ pub async fn nothing_is_held(client: &Client) {
 /// If this takes too long.
 pub async fn nothing_is_left(client: &Client) {
     nothing_is_held(client).await;
-    eventually(client, "all slots and extents are released", |s| {
+    wait_for_stats(client, "all slots and extents are released", |s| {
         s.blocks == 0 && s.parts == 0 && s.tiers.iter().all(|t| t.used_bytes == 0)
     })
     .await;
@@ -38,16 +40,16 @@ pub async fn nothing_is_left(client: &Client) {
 ///
 /// # Panics
 /// If this takes too long.
-pub async fn eventually(client: &Client, what: &str, wanted: impl Fn(&v1::StatsReply) -> bool) {
-    let since = Instant::now();
-    loop {
+#[track_caller]
+pub fn wait_for_stats(
+    client: &Client,
+    what: &str,
+    wanted: impl Fn(&v1::StatsReply) -> bool,
+) -> impl Future<Output = ()> {
+    eventually_within(stretched(MAX_RELEASE), what, async move || {
         let stats = client.stats(&Call::default()).await.expect("a healthy node returns its statistics");
-        if wanted(&stats) {
-            return;
-        }
-        assert!(since.elapsed() < LIVENESS_TIMEOUT, "this did not happen in time: {what}: {stats:#?}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+        if wanted(&stats) { Ok(()) } else { Err(stats) }
+    })
 }
 
 /// Returns the statistics of a tier.

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 use std::fs::{self, File};
-use std::io::{BufRead as _, BufReader};
+use std::io::{BufRead as _, BufReader, Read as _};
 use std::net::{SocketAddr, TcpListener};
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::fs::PermissionsExt as _;
@@ -10,24 +10,22 @@ use std::os::unix::net as unix;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::mpsc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use kvkeep_client::{Client, ClientConfig, Transport, TransportPreference};
+use kvkeep_waiting::{eventually, eventually_blocking, patience, stretched};
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 use tempfile::TempDir;
 
-/// Time limit for the start of a server.
-const MAX_READY: Duration = Duration::from_secs(60);
-/// Time limit for a port that another program uses for a moment.
-const PORT_WAIT: Duration = Duration::from_secs(30);
-/// Time limit for the stop of a server.
-const MAX_STOP: Duration = Duration::from_secs(60);
-/// Liveness timeout of test clients. Tests of the timeout set their own.
-const LIVENESS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Environment variable with the transport of all test clients: `socket` or `port`.
 pub const TRANSPORT_VARIABLE: &str = "KVKEEP_TEST_TRANSPORT";
 /// Number of log lines that are shown with a failure.
 const LOG_LINES: usize = 40;
+
+/// Returns the liveness timeout of test clients. Tests of the timeout set their own.
+pub fn liveness_timeout() -> Duration {
+    stretched(Duration::from_secs(10))
+}
 
 /// Settings of a test node. [`Options::default`] is small and fast.
 #[derive(Clone, Debug)]
@@ -261,7 +259,9 @@ impl Node {
         let mut config = ClientConfig::to(self.endpoint());
         // Tests must see a lost server as an error. A slow reply of a busy machine must not count as one.
         config.on_unreachable = kvkeep_client::OnUnreachable::Errors;
-        config.liveness_timeout = LIVENESS_TIMEOUT;
+        config.liveness_timeout = liveness_timeout();
+        config.deadline = stretched(config.deadline);
+        config.connect_timeout = stretched(config.connect_timeout);
         config.transport = transport();
         change(&mut config);
         Client::connect(config).await.unwrap_or_else(|e| panic!("cannot connect: {e}\n{}", self.log()))
@@ -330,17 +330,12 @@ impl Node {
     /// # Panics
     /// If it runs already, or does not become ready.
     pub fn restart(&mut self) {
-        let until = Instant::now() + PORT_WAIT;
-        loop {
-            match self.try_restart() {
-                Ok(()) => return,
-                // The connection of another test can use the port for a moment.
-                Err(why) if why.contains("Address already in use") && Instant::now() < until => {
-                    std::thread::sleep(Duration::from_millis(100));
-                }
-                Err(why) => panic!("{why}"),
-            }
-        }
+        eventually_blocking("the port is free", || match self.try_restart() {
+            Ok(()) => true,
+            // The connection of another test can use the port for a moment.
+            Err(why) if why.contains("Address already in use") => false,
+            Err(why) => panic!("{why}"),
+        });
     }
 
     /// Starts the server and waits until it is ready.
@@ -366,7 +361,7 @@ impl Node {
                 }
             }
         });
-        match ready.recv_timeout(MAX_READY) {
+        match ready.recv_timeout(patience()) {
             Ok(address) => {
                 self.child = Some(child);
                 self.address = Some(address);
@@ -413,20 +408,14 @@ impl Node {
         kill_process(self.pid(), signal).expect("the server can be signalled");
     }
 
-    /// Waits a few seconds, and returns true if the server has ended by itself.
+    /// Waits until the server has ended by itself, for the reason `what`.
     ///
     /// # Panics
-    /// If it was not started.
-    pub fn has_ended(&mut self) -> bool {
+    /// If it was not started, or does not end.
+    #[track_caller]
+    pub fn wait_for_end(&mut self, what: &str) {
         let child = self.child.as_mut().expect("the server was started");
-        let since = Instant::now();
-        while since.elapsed() < Duration::from_secs(5) {
-            if child.try_wait().expect("a child can be waited for").is_some() {
-                return true;
-            }
-            std::thread::sleep(Duration::from_millis(10));
-        }
-        false
+        eventually_blocking(what, || child.try_wait().expect("a child can be waited for"));
     }
 
     /// Kills the server with SIGKILL and waits for its end.
@@ -446,21 +435,11 @@ impl Node {
     /// If it does not run, or does not stop with exit code 0.
     pub async fn terminate(&mut self) {
         self.signal(Signal::TERM);
-        let mut child = self.child.take().expect("the server runs");
+        let child = self.child.as_mut().expect("the server runs");
+        // Does not block, so that the clients of this test receive the end of their connections.
+        let status = eventually("kvkeepd stops", async || child.try_wait().expect("a child can be waited for")).await;
+        self.child = None;
         self.address = None;
-        let since = Instant::now();
-        let status: ExitStatus = loop {
-            if let Some(status) = child.try_wait().expect("a child can be waited for") {
-                break status;
-            }
-            if since.elapsed() > MAX_STOP {
-                let _ = child.kill();
-                let _ = child.wait();
-                panic!("kvkeepd did not stop\n{}", self.log());
-            }
-            // Let the clients of this test receive the end of their connections.
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        };
         assert!(status.success(), "kvkeepd stopped with {status}\n{}", self.log());
     }
 
@@ -502,19 +481,23 @@ impl Node {
 /// # Panics
 /// If it becomes ready.
 pub fn run_to_end(command: &mut Command) -> (ExitStatus, String) {
-    let mut child =
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("kvkeepd can be run");
-    let since = Instant::now();
-    while child.try_wait().expect("a child can be waited for").is_none() {
-        if since.elapsed() > MAX_READY {
-            let _ = child.kill();
-            let _ = child.wait();
-            panic!("kvkeepd started, but it had to refuse");
-        }
-        std::thread::sleep(Duration::from_millis(5));
+    command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
+    let mut server = KilledOnDrop(command.spawn().expect("kvkeepd can be run"));
+    let status =
+        eventually_blocking("kvkeepd refuses to start", || server.0.try_wait().expect("a child can be waited for"));
+    let mut output = Vec::new();
+    let mut stderr = server.0.stderr.take().expect("stderr is a pipe");
+    stderr.read_to_end(&mut output).expect("the output of kvkeepd can be read");
+    (status, String::from_utf8_lossy(&output).into_owned())
+}
+
+struct KilledOnDrop(Child);
+
+impl Drop for KilledOnDrop {
+    fn drop(&mut self) {
+        let _ = self.0.kill(); // an error means that it has ended by itself
+        let _ = self.0.wait();
     }
-    let output = child.wait_with_output().expect("the output of kvkeepd can be read");
-    (output.status, String::from_utf8_lossy(&output.stderr).into_owned())
 }
 
 impl Drop for Node {

@@ -2,21 +2,18 @@
 
 use std::io;
 use std::os::fd::BorrowedFd;
-use std::time::Duration;
 
 use bytes::BytesMut;
 use kvkeep_core::InstanceId;
 use kvkeep_proto::v1;
 use kvkeep_proto::v1::Envelope;
 use kvkeep_proto::v1::envelope::Message;
+use kvkeep_waiting::patience;
 use kvkeep_wire::reader::FrameReader;
 use kvkeep_wire::{frame, stream};
 use tokio::net::{TcpStream, UnixStream};
 
 use crate::{Node, raw};
-
-/// Time limit for a reply, or for the end of a connection.
-const MAX_ANSWER: Duration = Duration::from_secs(20);
 
 /// A connection.
 pub struct RawBlock {
@@ -46,7 +43,7 @@ impl RawBlock {
 
     fn over((read, write): (stream::ReadHalf, stream::WriteHalf)) -> Self {
         let mut frames = FrameReader::new(read);
-        frames.timeout = Some(MAX_ANSWER);
+        frames.timeout = Some(patience());
         Self { frames, write, last_call: 0 }
     }
 
@@ -65,7 +62,7 @@ impl RawBlock {
     /// # Errors
     /// If the connection fails.
     pub async fn bytes(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.write.write_frame(bytes, &[], None, Some(MAX_ANSWER), || false).await
+        self.write.write_frame(bytes, &[], None, Some(patience()), || false).await
     }
 
     /// Sends a frame and returns the number of its call.
@@ -82,7 +79,7 @@ impl RawBlock {
         let envelope = Envelope { call: self.last_call, end: true, message: Some(message), ..Default::default() };
         let mut head = BytesMut::new();
         frame::encode(&envelope, payload.len(), &mut head);
-        self.write.write_frame(&head, payload, descriptor, Some(MAX_ANSWER), || false).await?;
+        self.write.write_frame(&head, payload, descriptor, Some(patience()), || false).await?;
         Ok(self.last_call)
     }
 

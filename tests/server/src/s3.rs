@@ -5,8 +5,9 @@ use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use kvkeep_waiting::eventually_blocking;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use tempfile::TempDir;
@@ -17,8 +18,6 @@ use crate::node::{address_to_keep, disk_folder};
 pub const BUCKET: &str = "kvkeep";
 /// User and password of the server.
 const CREDENTIAL: &str = "kvkeep-test";
-/// Time limit for the start of the server.
-const MAX_READY: Duration = Duration::from_secs(60);
 /// Longer than the limit that `object_store` has for a request by default.
 const SLOW_UPLOAD: Duration = Duration::from_secs(33);
 /// The delay of [`S3Fault::SlowListing`].
@@ -108,13 +107,10 @@ impl S3Server {
         };
         let proxy = listener.local_addr().expect("it has an address").to_string();
         let s3 = Self { server, proxy, state: Arc::new(Mutex::new(state)), _folder: folder };
-        let began = Instant::now();
-        while !crate::http::request(&address, "GET", "/minio/health/cluster", &[], "")
-            .is_ok_and(|reply| reply.status == 200)
-        {
-            assert!(began.elapsed() < MAX_READY, "minio did not become ready");
-            std::thread::sleep(Duration::from_millis(50));
-        }
+        eventually_blocking("MinIO is ready", || {
+            crate::http::request(&address, "GET", "/minio/health/cluster", &[], "")
+                .is_ok_and(|reply| reply.status == 200)
+        });
         let state = Arc::clone(&s3.state);
         std::thread::spawn(move || {
             for client in listener.incoming().flatten() {

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use kvkeep_client::sessions::{Append, ContentPart, ListSessions, OpenSession, Restore, Sessions};
 use kvkeep_client::{Call, Client, Error, ErrorKind, GetItem, Namespace, PartOutcome, Put, PutBlock};
 use kvkeep_core::{Durability, ErrorKind as CoreKind, RequestId};
+use kvkeep_waiting::stretched;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
@@ -173,7 +174,7 @@ impl SessionWork {
 
     fn call(&mut self) -> Call {
         let request = RequestId::new(&self.rng.random::<[u8; 16]>()).expect("16 bytes are within the bound");
-        Call::of(request).within(Duration::from_secs(20))
+        Call::of(request).within(stretched(Duration::from_secs(20)))
     }
 
     /// Returns a random session whose state is certain.

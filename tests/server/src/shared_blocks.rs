@@ -13,6 +13,7 @@ use bytes::Bytes;
 use kvkeep_client::convert::{self, Retention};
 use kvkeep_client::{Call, Client, Error, ErrorKind, GetItem, Namespace, PartOutcome, Put, PutBlock};
 use kvkeep_core::{Durability, ErrorKind as CoreKind, GroupId, KvLayout, MissReason, RankId, RequestId, Tier};
+use kvkeep_waiting::stretched;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
@@ -162,7 +163,7 @@ impl Contender {
         let others: Vec<_> = (0..count).map(|_| payload::key(0, self.rng.random_range(0..OTHER_BLOCKS))).collect();
         let durable: Vec<_> = (0..count).map(|_| kept.key(&mut self.rng)).collect();
         let request = RequestId::new(&self.rng.random::<[u8; 16]>()).expect("16 bytes are within the bound");
-        let call = Call::of(request).within(Duration::from_secs(20));
+        let call = Call::of(request).within(stretched(Duration::from_secs(20)));
         match self.rng.random_range(0..100) {
             0..20 => {
                 for key in self.put(namespace, &durable, Durability::Durable, &call).await? {

@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use kvkeep_client::{Call, Client, Error, ErrorKind, GetItem, LookupQuery, Namespace, PartOutcome, Put, PutBlock};
 use kvkeep_core::{Durability, ErrorKind as CoreKind, KvLayout, MissReason, PartStatus, RequestId};
+use kvkeep_waiting::stretched;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
@@ -98,7 +99,7 @@ impl Workload {
 
     fn call(&mut self) -> Call {
         let request = RequestId::new(&self.rng.random::<[u8; 16]>()).expect("16 bytes are within the bound");
-        Call::of(request).within(Duration::from_secs(20))
+        Call::of(request).within(stretched(Duration::from_secs(20)))
     }
 
     /// Puts a new prefix, or extends one.

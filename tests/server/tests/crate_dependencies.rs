@@ -87,6 +87,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("kvkeep-gateway", &["kvkeep-client", "kvkeep-crypto", "kvkeep-help", "kvkeep-input", "kvkeep-tls", "kvkeep-core"]),
     ("kvkeep-python", &["kvkeep-agent", "kvkeep-client", "kvkeep-input", "kvkeep-core"]),
     ("kvkeep-sim", &["kvkeep-archive", "kvkeep-lifecycle", "kvkeep-cluster", "kvkeep-raft", "kvkeep-core"]),
+    ("kvkeep-waiting", &[]),
     // A CUDA driver for tests.
     ("fake-cuda", &[]),
 ];

@@ -4,19 +4,17 @@ use std::fs;
 use std::net::TcpListener;
 use std::path::PathBuf;
 use std::process::{Child, Command};
-use std::time::{Duration, Instant};
 
 use kvkeep_client::{Call, GetItem, LookupQuery};
 use kvkeep_core::Durability;
 use kvkeep_tests::node::{Node, Options};
 use kvkeep_tests::{blocks, http, layouts, payload};
+use kvkeep_waiting::eventually;
 use serde_json::Value;
 
 const DASHBOARD: &str = include_str!("../../../ops/grafana/kvkeep.json");
 const ALERTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../ops/prometheus/alerts.yml");
 const BLOCK_BYTES: usize = 4096;
-/// Time limit until all queries return data.
-const DATA_WAIT: Duration = Duration::from_secs(60);
 
 /// A Prometheus that scrapes one server. Dropping it ends it.
 struct Prometheus {
@@ -112,29 +110,23 @@ async fn every_query_of_the_dashboard_and_of_the_alerts_returns_data() {
     let client = node.client().await;
     let namespace = blocks::namespace(&client, &layouts::plain(BLOCK_BYTES as u64)).await;
 
-    let since = Instant::now();
-    let mut missing = Vec::new();
-    for round in 0.. {
+    let mut round = 0;
+    eventually("all queries return data", async || {
         // Rates need traffic between two scrapes.
         let keys = payload::prefix(round, 4);
+        round += 1;
         blocks::store(&namespace, &keys[..3], BLOCK_BYTES, Durability::Cached).await;
         let call = Call { compute_us_per_token: 1000, ..Call::default() };
         namespace.lookup(&LookupQuery { keys: keys.clone(), ..LookupQuery::default() }, &call).await.expect("a lookup");
         let items: Vec<_> = keys[..3].iter().map(|key| GetItem::of(key.clone())).collect();
         namespace.get(&items, None, &call).await.expect("a get");
 
-        if let Some(rules) = prometheus.call("/api/v1/rules") {
-            let queries = dashboard_queries().into_iter().chain(alert_conditions(&rules));
-            missing = queries.filter(|query| !prometheus.has_data(query)).collect();
-            if missing.is_empty() {
-                let alerts = prometheus.call("/api/v1/alerts").expect("alerts");
-                return assert_eq!(alerts["alerts"], Value::Array(Vec::new()), "a healthy server has no alerts");
-            }
-        }
-        if since.elapsed() > DATA_WAIT {
-            break;
-        }
-        tokio::time::sleep(Duration::from_millis(200)).await;
-    }
-    panic!("these queries return no data:\n  {}", missing.join("\n  "));
+        let Some(rules) = prometheus.call("/api/v1/rules") else { return Err(vec!["/api/v1/rules".to_owned()]) };
+        let queries = dashboard_queries().into_iter().chain(alert_conditions(&rules));
+        let missing: Vec<_> = queries.filter(|query| !prometheus.has_data(query)).collect();
+        if missing.is_empty() { Ok(()) } else { Err(missing) }
+    })
+    .await;
+    let alerts = prometheus.call("/api/v1/alerts").expect("alerts");
+    assert_eq!(alerts["alerts"], Value::Array(Vec::new()), "a healthy server has no alerts");
 }

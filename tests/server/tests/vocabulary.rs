@@ -245,3 +245,22 @@ fn the_messages_on_the_troubleshooting_page_exist() {
     let wrong: Vec<_> = messages.into_iter().filter(|message| !is_real(message)).collect();
     assert!(wrong.is_empty(), "no program has these messages:\n  {}", wrong.join("\n  "));
 }
+
+/// A loop with a deadline of its own ignores `KVKEEP_TEST_PATIENCE`.
+#[test]
+fn tests_wait_with_eventually() {
+    const FOLDERS: [&str; 5] =
+        ["tests/server", "kvstore/node/tests", "kvstore/tiers/tests", "ops/ctl/tests", "raft/tests"];
+    let mut loops = Vec::new();
+    for path in FOLDERS.into_iter().flat_map(|folder| files(folder, ".rs")) {
+        let text = read(&path);
+        let lines: Vec<_> = text.lines().map(str::trim).collect();
+        for (index, pair) in lines.windows(2).enumerate() {
+            let has_deadline = pair[0].contains(".elapsed() <") || pair[0].contains("Instant::now() <");
+            if pair[0].starts_with("assert!") && has_deadline && pair[1].contains("::sleep(") {
+                loops.push(format!("{}:{}", path.display(), index + 1));
+            }
+        }
+    }
+    assert!(loops.is_empty(), "use `kvkeep_waiting::eventually` instead of these loops: {loops:#?}");
+}

@@ -120,7 +120,7 @@ mod tests {
                 let mut calls = begun.0.lock();
                 *calls += 1;
                 begun.1.notify_all();
-                begun.1.wait_while_for(&mut calls, |calls| *calls < 4, Duration::from_secs(60));
+                begun.1.wait_while_for(&mut calls, |calls| *calls < 4, kvkeep_waiting::patience());
                 assert_eq!(*calls, 4, "the lanes run one after the other");
                 Ok(Duration::from_millis(1))
             })

@@ -250,13 +250,13 @@ mod tests {
         let child = std::fs::read_to_string(&number).unwrap();
         drop(path);
         let state = format!("/proc/{}/stat", child.trim());
-        for _ in 0..100 {
-            match std::fs::read_to_string(&state) {
-                Ok(stat) if !stat.contains(") Z") => tokio::time::sleep(Duration::from_millis(20)).await,
-                _ => return,
-            }
-        }
-        panic!("its child still runs");
+        let has_ended = async || !std::fs::read_to_string(&state).is_ok_and(|stat| !stat.contains(") Z"));
+        kvkeep_waiting::eventually_within(
+            kvkeep_waiting::stretched(Duration::from_secs(2)),
+            "its child ends",
+            has_ended,
+        )
+        .await;
     }
 
     #[tokio::test]

@@ -321,7 +321,7 @@ mod tests {
         rustix::io::read(queue.event(), &mut [0; 8]).unwrap();
         assert_eq!(queue.poll(1).len(), 1);
         assert!(readable(&queue), "two wait still");
-        assert_eq!(queue.wait(8, Duration::from_secs(60)).len(), 2);
+        assert_eq!(queue.wait(8, kvkeep_waiting::patience()).len(), 2);
         assert!(!readable(&queue));
         assert!(queue.wait(8, Duration::from_millis(1)).is_empty());
     }

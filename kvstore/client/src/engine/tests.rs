@@ -91,11 +91,11 @@ fn call(id: &[u8]) -> Call {
 }
 
 fn all(engine: &Engine, queue: usize, n: usize) -> Vec<Completion> {
-    let until = Instant::now() + Duration::from_secs(60);
     let mut done = Vec::new();
     while done.len() < n {
-        done.extend(engine.wait(queue, 64, until - Instant::now()).unwrap());
-        assert!(Instant::now() < until, "{} of {n} came", done.len());
+        let some = engine.wait(queue, 64, kvkeep_waiting::patience()).unwrap();
+        assert!(!some.is_empty(), "{} of {n} came", done.len());
+        done.extend(some);
     }
     done
 }

@@ -57,13 +57,8 @@ async fn parts_that_are_there_are_not_sent_again() {
     let outcomes = ns.put(&put_of(0..3, 1000), &Call::default()).await.unwrap();
     assert!(outcomes.iter().all(|o| matches!(o, PartOutcome::AlreadyPresent { version: Some(_), .. })));
     assert_eq!(fake.calls("write"), writes);
-    let released = async {
-        while fake.calls("release") == 0 {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-    };
-    let waited = tokio::time::timeout(Duration::from_secs(20), released).await;
-    waited.expect("the lease over what was present is given back");
+    kvkeep_waiting::eventually("the lease over what was present is given back", async || fake.calls("release") > 0)
+        .await;
 }
 
 #[tokio::test]

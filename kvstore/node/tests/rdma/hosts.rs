@@ -4,7 +4,7 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use kvkeep_client::{Call, Client, ClientConfig, GetItem, LookupQuery, Namespace, OnUnreachable};
@@ -16,16 +16,16 @@ use kvkeep_rdma::faulty::{Fabric, FabricFaults};
 use kvkeep_store::get::{Compare, Fetched, PartRead};
 use kvkeep_store::{BlockStore, Caller};
 use kvkeep_tests::blocks::namespace;
-use kvkeep_tests::node::disk_folder;
+use kvkeep_tests::node::{disk_folder, liveness_timeout};
 use kvkeep_tests::{address_to_keep, layouts, payload};
 use kvkeep_tiers::dram::Pinned;
+use kvkeep_waiting::eventually;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 
 pub const CARDS: u32 = 2;
-const PATIENCE: Duration = Duration::from_secs(60);
 
 /// The cards and the TCP connections between the nodes.
 pub struct Network {
@@ -44,14 +44,6 @@ pub struct Host {
     pub number: u64,
     handle: Handle,
     _folders: [TempDir; 2],
-}
-
-pub async fn until(what: &str, mut is_true: impl AsyncFnMut() -> bool) {
-    let began = Instant::now();
-    while !is_true().await {
-        assert!(began.elapsed() < PATIENCE, "waited in vain until {what}");
-        tokio::time::sleep((began.elapsed() / 2).clamp(Duration::from_millis(2), Duration::from_millis(100))).await;
-    }
 }
 
 async fn forward(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, total: Arc<AtomicU64>) -> std::io::Result<()> {
@@ -117,7 +109,7 @@ impl Network {
 
         let mut settings = ClientConfig::to(format!("unix:{memory}/socket"));
         settings.on_unreachable = OnUnreachable::Errors;
-        settings.liveness_timeout = Duration::from_secs(10);
+        settings.liveness_timeout = liveness_timeout();
         let client = Client::connect(settings).await.unwrap();
         let engine = namespace(&client, &layouts::any_size(1 << 20)).await;
         let blocks = Arc::clone(&server.node.blocks);
@@ -154,7 +146,7 @@ impl Host {
 
     pub async fn wait_for_pairs(&self, pairs: u32) {
         let count = async || self.transports().await.peers.iter().map(|peer| peer.rdma_pairs).sum::<u32>();
-        until("the cards are connected", async || count().await == pairs).await;
+        eventually("the cards are connected", async || count().await == pairs).await;
     }
 
     pub fn id(&self, key: &[u8]) -> PartId {
@@ -177,7 +169,7 @@ impl Host {
         let call = Call::default();
         let query = LookupQuery::of(keys.to_vec()).leased(Duration::from_secs(30));
         let mut leases = Vec::new();
-        until("the prefix is found", async || {
+        eventually("the prefix is found", async || {
             let prefix = self.engine.lookup(&query, &call).await.unwrap();
             leases.extend(prefix.lease_id());
             prefix.prefix_blocks as usize == keys.len()

@@ -11,10 +11,11 @@ use kvkeep_core::Durability;
 use kvkeep_rdma::faulty::{Fabric, FabricFaults};
 use kvkeep_tests::blocks::store;
 use kvkeep_tests::payload;
+use kvkeep_waiting::eventually;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
-use super::hosts::{CARDS, Host, Network, stop, until};
+use super::hosts::{CARDS, Host, Network, stop};
 
 #[derive(Clone, Copy, Debug)]
 enum Step {
@@ -104,14 +105,16 @@ impl Sequence<'_> {
         let taking = steps.iter().enumerate().map(|(n, &(step, delay))| self.take(step, delay, &stored[n], &spares[n]));
         let mut wrong = join_all(taking).await.into_iter().filter(|is_wrong| *is_wrong).count();
         fabric.set_faults(FabricFaults::default());
-        until("all reads have ended", async || fabric.counts().pending == 0 && reader.blocks.usage().nvme_reads == 0)
-            .await;
+        eventually("all reads have ended", async || {
+            fabric.counts().pending == 0 && reader.blocks.usage().nvme_reads == 0
+        })
+        .await;
         let digests = Vec::from_iter(keys.iter().map(|key| holder.id(key).digest));
         for host in [holder, reader] {
             for key in &keys {
                 wrong += usize::from(host.slot(key).await.is_some_and(|slot| *slot != *payload::block(key, bytes)));
             }
-            until("all slots are free", async || {
+            eventually("all slots are free", async || {
                 host.blocks.remove(&digests).await;
                 host.blocks.usage().arena.used_bytes == 0
             })
@@ -150,7 +153,7 @@ async fn find_wrong_bytes(seed: u64, sequences: u64, release_early: bool) -> Opt
         host.wait_for_pairs(CARDS).await;
         println!("{:?}", host.transports().await);
     }
-    until("no broken queue pair is left", async || fabric.counts().pairs == u64::from(4 * CARDS)).await;
+    eventually("no broken queue pair is left", async || fabric.counts().pairs == u64::from(4 * CARDS)).await;
     let counts = fabric.counts();
     println!("{counts:?}");
     assert!(sequences < 100 || counts.failed.min(counts.corrupted).min(counts.bytes_after_abort) > 0);

@@ -10,8 +10,9 @@ use kvkeep_core::{ChunkSums, Durability, KvLayout};
 use kvkeep_tests::blocks::{found, namespace, store};
 use kvkeep_tests::cluster::Cluster;
 use kvkeep_tests::{Options, layouts, payload};
+use kvkeep_waiting::eventually;
 
-use super::hosts::{Network, stop, until};
+use super::hosts::{Network, stop};
 
 const BYTES: usize = 20_000;
 const MIB: usize = 1 << 20;
@@ -66,7 +67,7 @@ async fn token_ids_reach_another_node_but_no_card_exposes_them_or_their_checksum
     for host in &hosts {
         assert_eq!(host.engine.sessions().tokens_all("chat", &Call::default()).await.unwrap().ids, token_ids());
         let segments = segments(&host.client).await;
-        until("the segments are found", async || found(&segments, &keys, MIB).await == keys.len()).await;
+        eventually("the segments are found", async || found(&segments, &keys, MIB).await == keys.len()).await;
         host.load(&payload::prefix(1, 1), BYTES).await;
         let exposed = network.fabric.exposed(&format!("card{}_0", host.number));
         assert!(contains(&exposed, &payload::block(&payload::key(1, 0), BYTES)[..64]));
@@ -89,7 +90,7 @@ async fn no_card_exposes_the_blocks_of_llama_cpp_even_if_one_put_exceeds_the_hid
     store(&writer, &keys, MIB, Durability::Cached).await;
     for host in &hosts {
         let reader = host.client.register_namespace("llama", &layout, "any").await.unwrap();
-        until("the blocks are found", async || found(&reader, &keys, MIB).await == keys.len()).await;
+        eventually("the blocks are found", async || found(&reader, &keys, MIB).await == keys.len()).await;
         let exposed = network.fabric.exposed(&format!("card{}_0", host.number));
         assert!(!keys.iter().any(|key| contains(&exposed, &payload::block(key, MIB)[..64])));
     }

@@ -9,8 +9,9 @@ use kvkeep_node::size::ByteSize;
 use kvkeep_rdma::faulty::FabricFaults;
 use kvkeep_tests::blocks::{found, put_of, store};
 use kvkeep_tests::payload;
+use kvkeep_waiting::eventually;
 
-use super::hosts::{CARDS, Network, stop, until};
+use super::hosts::{CARDS, Network, stop};
 
 const BYTES: usize = 100_000;
 const MIB: usize = 1 << 20;
@@ -96,7 +97,8 @@ async fn the_other_card_takes_over_from_one_without_a_link_and_the_check_names_i
         reader.load(&keys, BYTES).await;
     }
     assert_eq!(reader.transports().await.rdma_bytes, BYTES as u64);
-    until("the status says why", async || reader.transports().await.peers[0].problem.as_ref() == Some(&problem)).await;
+    eventually("the status says why", async || reader.transports().await.peers[0].problem.as_ref() == Some(&problem))
+        .await;
     network.fabric.set_link("card1_0", true);
     reader.wait_for_pairs(CARDS).await;
     stop([holder, reader]).await;
@@ -107,7 +109,7 @@ async fn a_node_without_cards_uses_tcp_in_both_directions() {
     let mut network = Network::new(1);
     let hosts = [network.add(|_| {}).await, network.add(|config| config.rdma.devices.clear()).await];
     let problem = async || hosts[0].transports().await.peers.pop()?.problem;
-    until("the status says why", async || problem().await.is_some()).await;
+    eventually("the status says why", async || problem().await.is_some()).await;
     assert_eq!(problem().await.unwrap().problem, "RDMA is off on node 2");
     for (holder, reader) in hosts.iter().zip(hosts.iter().rev()) {
         let keys = payload::prefix(holder.number, 3);
@@ -124,9 +126,9 @@ async fn a_removed_node_loses_the_queue_pairs_through_which_it_could_read() {
     let mut network = Network::new(1);
     let [holder, removed] = network.pair(|_| {}).await;
     let call = Call::default();
-    until("the node is removed", async || holder.client.admin().force_remove_node(2, &call).await.is_ok()).await;
+    eventually("the node is removed", async || holder.client.admin().force_remove_node(2, &call).await.is_ok()).await;
     stop([removed]).await;
-    until("the holder has closed its queue pairs", async || network.fabric.counts().pairs == 0).await;
+    eventually("the holder has closed its queue pairs", async || network.fabric.counts().pairs == 0).await;
     stop([holder]).await;
 }
 
@@ -140,7 +142,7 @@ async fn spilled_blocks_travel_by_rdma() {
         })
         .await;
     let mut prefixes = (0..).map(|n| payload::prefix(n, 64));
-    until("a prefix is spilled", async || {
+    eventually("a prefix is spilled", async || {
         let put = put_of(&prefixes.next().unwrap(), BYTES / 2, Durability::Cached);
         full.engine.put(&put, &Call::default()).await.unwrap();
         target.counter("kvkeep_spill_received_bytes_total").await > 0
@@ -155,7 +157,7 @@ async fn relayed_and_placed_blocks_travel_by_rdma() {
     let mut network = Network::new(1);
     let [first, second] = network.pair(|_| {}).await;
     let mut conversations = (0..).map(|n| payload::prefix(n, 3));
-    until("a turn joins its conversation", async || {
+    eventually("a turn joins its conversation", async || {
         let keys = conversations.next().unwrap();
         store(&first.engine, &keys[..2], 4096, Durability::Cached).await;
         second.load(&keys[..2], 4096).await;
@@ -185,11 +187,11 @@ async fn a_repair_travels_by_rdma() {
     sessions.open("chat", &open, &call).await.unwrap();
     store(&hosts[0].engine, &keys, BYTES, Durability::Cached).await;
     sessions.append("chat", &Append { keys: keys.clone(), ..Append::default() }, &call).await.unwrap();
-    until("a replica drains", async || hosts[0].client.admin().drain_node(1, false, &call).await.is_ok()).await;
+    eventually("a replica drains", async || hosts[0].client.admin().drain_node(1, false, &call).await.is_ok()).await;
     for host in &hosts[1..] {
         let is_replica =
             async || sessions.get("chat", &call).await.is_ok_and(|info| info.replicas.contains(&host.number));
-        until("the session has moved", is_replica).await;
+        eventually("the session has moved", is_replica).await;
         let moved = host.transports().await;
         assert_eq!([moved.rdma_bytes, moved.tcp_bytes], [4 * BYTES as u64, 0]);
         assert_eq!(found(&host.engine, &keys, BYTES).await, keys.len());

@@ -1,19 +1,17 @@
 //! Shared code for the tests of the arena.
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use kvkeep_core::ids::{
     DigestKey, GroupId, Handle, Key, KeyDomain, NamespaceId, PartId, RankId, TenantId, WeightsVersion,
 };
 use kvkeep_core::{ChunkSums, Durability, PartMeta, SlotRef, Version};
 use kvkeep_tiers::dram::{Arena, ArenaConfig, NoRoom, NoRoomReason, Purpose, Reserved};
+use kvkeep_waiting::patience;
 use tempfile::TempDir;
 
 pub const KIB: u64 = 1024;
 pub const MIB: u64 = 1024 * 1024;
-/// How long a test waits for the thread that creates files. Only a broken arena takes that long.
-pub const GROW_WAIT: Duration = Duration::from_secs(60);
 
 /// A folder on tmpfs, if there is one.
 pub fn folder() -> TempDir {
@@ -33,7 +31,7 @@ pub fn open(config: &ArenaConfig) -> Arena {
 
 pub fn open_empty(config: &ArenaConfig) -> Arena {
     let arena = Arena::open(config.clone(), &mut |_, _| panic!("nothing was left here")).unwrap();
-    assert!(arena.wait_settled(GROW_WAIT));
+    assert!(arena.wait_settled(patience()));
     arena
 }
 
@@ -74,7 +72,7 @@ pub fn meta(n: u64, tenant: TenantId, bytes: &[u8]) -> PartMeta {
 pub fn reserve(arena: &Arena, tenant: TenantId, len: usize, purpose: Purpose) -> Result<Reserved, NoRoom> {
     for _ in 0..100 {
         match arena.reserve(tenant, len as u32, purpose) {
-            Err(NoRoom { reason: NoRoomReason::Growing, .. }) => assert!(arena.wait_settled(GROW_WAIT)),
+            Err(NoRoom { reason: NoRoomReason::Growing, .. }) => assert!(arena.wait_settled(patience())),
             answer => return answer,
         }
     }

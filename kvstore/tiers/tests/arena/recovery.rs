@@ -4,11 +4,11 @@ use std::collections::HashMap;
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::Path;
-use std::time::{Duration, Instant};
 
 use kvkeep_core::ids::{PartId, TenantId};
 use kvkeep_core::{ErrorKind, PartMeta, SlotRef};
 use kvkeep_tiers::dram::{Arena, ArenaConfig, MappedSite, Purpose};
+use kvkeep_waiting::eventually_blocking;
 use proptest::prelude::*;
 
 use crate::common::{
@@ -33,22 +33,20 @@ fn fill(arena: &Arena, count: u64) -> (Blocks, Vec<SlotRef>) {
 
 fn adopt_all(config: &ArenaConfig) -> (Arena, Vec<(PartMeta, SlotRef)>) {
     let mut offered = Vec::new();
-    let until = Instant::now() + Duration::from_secs(10);
-    loop {
+    let arena = eventually_blocking("the arena is unlocked", || {
         let opened = Arena::open(config.clone(), &mut |meta, slot| {
             offered.push((meta.clone(), slot));
             true
         });
         match opened {
-            Ok(arena) => return (arena, offered),
+            Ok(arena) => Some(arena),
             // If another test starts a child at this moment, the child has the descriptor of the lock until it executes its
             // program.
-            Err(e) if e.kind() == ErrorKind::Conflict && Instant::now() < until => {
-                std::thread::sleep(Duration::from_millis(10));
-            }
+            Err(e) if e.kind() == ErrorKind::Conflict => None,
             Err(e) => panic!("{e}"),
         }
-    }
+    });
+    (arena, offered)
 }
 
 /// Checks that every offered part was put, and has all its bytes and metadata.

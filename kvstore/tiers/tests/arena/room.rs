@@ -4,16 +4,16 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use kvkeep_core::ids::TenantId;
 use kvkeep_core::{ErrorKind, SlotRef};
 use kvkeep_tiers::dram::{Arena, ArenaConfig, MemoryReserves, NoRoomReason, Purpose, ReclaimHint};
 use kvkeep_tiers::io::{BufferRegion, Registrar};
+use kvkeep_waiting::{eventually_blocking, patience};
 use parking_lot::Mutex;
 
 use crate::common::{
-    GROW_WAIT, KIB, MIB, assert_adds_up, assert_holds, config, folder, meta, open, open_empty, payload, put, reserve,
+    KIB, MIB, assert_adds_up, assert_holds, config, folder, meta, open, open_empty, payload, put, reserve,
 };
 
 const A: TenantId = TenantId(1);
@@ -267,7 +267,7 @@ fn an_engine_hears_of_every_file_and_buffers_name_only_registered_ones() {
     let told = Arc::new(Told::default());
     arena.set_registrar(told.clone());
     let slots = fill(&arena, A, 1, 65_536);
-    assert!(arena.wait_settled(GROW_WAIT));
+    assert!(arena.wait_settled(patience()));
     let regions = told.0.lock().0.clone();
     assert_eq!(regions.len() as u64, arena.usage().files);
     let mut registered = 0;
@@ -287,7 +287,7 @@ fn an_engine_hears_of_every_file_and_buffers_name_only_registered_ones() {
         arena.free(slot);
     }
     put(&arena, B, 9000, 65_536).unwrap();
-    assert!(arena.wait_settled(GROW_WAIT));
+    assert!(arena.wait_settled(patience()));
     assert!(told.0.lock().1 >= 1, "the file that changed its tenant was unregistered first");
 }
 
@@ -307,11 +307,7 @@ fn an_arena_that_cannot_grow_serves_with_what_it_has_and_grows_when_it_can() {
     assert!(refused.is_err_and(|r| r.reason != NoRoomReason::Full), "memory is there, the system refuses it");
     assert_adds_up(&arena);
     std::fs::remove_dir(&in_the_way).unwrap();
-    let deadline = Instant::now() + GROW_WAIT;
-    while put(&arena, A, 9999, 65_536).is_err() {
-        assert!(Instant::now() < deadline, "it never tried again");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    eventually_blocking("the arena tries to grow again", || put(&arena, A, 9999, 65_536).is_ok());
     assert_adds_up(&arena);
 }
 

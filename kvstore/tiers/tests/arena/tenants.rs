@@ -6,9 +6,10 @@ use std::io::Read as _;
 use kvkeep_core::SlotRef;
 use kvkeep_core::ids::TenantId;
 use kvkeep_tiers::dram::{Arena, ArenaConfig, Purpose, ReclaimHint, Reserved, UNIT_BYTES};
+use kvkeep_waiting::patience;
 use rand::{Rng as _, SeedableRng as _};
 
-use crate::common::{GROW_WAIT, KIB, MIB, assert_adds_up, files, folder, meta, open_empty, reserve};
+use crate::common::{KIB, MIB, assert_adds_up, files, folder, meta, open_empty, reserve};
 
 const PART: usize = 64 << 10;
 const LARGE: TenantId = TenantId(0);
@@ -107,7 +108,7 @@ impl Model {
     }
 
     fn check(&self, arena: &Arena) {
-        assert!(arena.wait_settled(GROW_WAIT));
+        assert!(arena.wait_settled(patience()));
         assert_adds_up(arena);
         let usage = arena.usage();
         assert_eq!(usage.parts, self.parts.len() as u64);

@@ -7,6 +7,7 @@ use std::time::Duration;
 use kvkeep_core::error::ErrorKind;
 use kvkeep_core::types::Durability;
 use kvkeep_tiers::nvme::Admission;
+use kvkeep_waiting::eventually;
 
 use crate::harness::{Rig, SEGMENT_BYTES, check, part, promise, settle};
 
@@ -110,9 +111,7 @@ async fn many_durable_puts_share_a_sync() {
             tokio::spawn(async move { part(n, 1, 100_000, Durability::Durable).put(&store).await })
         })
         .collect();
-    while rig.disk.counts().writes - writes < 64 {
-        tokio::time::sleep(std::time::Duration::from_millis(1)).await;
-    }
+    eventually("all parts are written", async || rig.disk.counts().writes - writes >= 64).await;
     rig.index.hold_syncs(false);
     for put in puts {
         put.await.unwrap().unwrap();

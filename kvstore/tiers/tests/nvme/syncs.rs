@@ -7,6 +7,7 @@ use kvkeep_tiers::nvme::PAGE_BYTES;
 use kvkeep_tiers::nvme::config::SyncReason;
 use kvkeep_tiers::nvme::record::RecordHeader;
 use kvkeep_tiers::nvme::source::ReadResult;
+use kvkeep_waiting::eventually;
 
 use crate::harness::{Rig, SEGMENT_BYTES, part, promise, settle};
 use crate::seeds::seeds;
@@ -206,9 +207,7 @@ async fn a_freed_extent_is_not_reused_while_it_is_read() {
         let (store, old) = (store.clone(), old.clone());
         async move { old.get(&store, place).await }
     });
-    while rig.disk.held() < 1 {
-        tokio::task::yield_now().await;
-    }
+    eventually("the read reaches the disk", async || rig.disk.held() >= 1).await;
     assert_eq!(store.free(&[old.copy_at(place)]).await.unwrap(), 1);
     assert_eq!(store.usage().leaving_bytes, u64::from(len) + PAGE_BYTES as u64);
     let new = part(2, 2, len, Durability::Cached);

@@ -2,13 +2,10 @@
 
 use std::io::{BufRead as _, BufReader};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
 
 use kvkeep_tests::http;
+use kvkeep_waiting::eventually_blocking;
 use serde_json::{Value, json};
-
-/// Time limit for a change of the page. The machine can be busy.
-const CHANGE_WAIT: Duration = Duration::from_secs(60);
 
 /// A browser with one page. Dropping it ends the browser.
 pub struct Browser {
@@ -62,15 +59,10 @@ impl Browser {
 
     /// Waits until the element with this id shows a text.
     pub fn wait_for(&self, id: &str, text: &str) {
-        let since = Instant::now();
-        loop {
+        eventually_blocking(&format!("#{id} shows {text:?}"), || {
             let shown = self.run(&format!("return document.getElementById('{id}').innerText"));
-            if shown.as_str().is_some_and(|shown| shown.contains(text)) {
-                return;
-            }
-            assert!(since.elapsed() < CHANGE_WAIT, "#{id} must show {text:?}, and shows {shown}");
-            std::thread::sleep(Duration::from_millis(50));
-        }
+            if shown.as_str().is_some_and(|shown| shown.contains(text)) { Ok(()) } else { Err(shown) }
+        });
     }
 }
 

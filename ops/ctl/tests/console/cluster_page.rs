@@ -4,12 +4,12 @@ use std::io::{BufRead as _, BufReader, Lines, Write as _};
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
-use std::time::{Duration, Instant};
 
 use kvkeep_client::{Call, Client, ClientConfig, LookupQuery};
 use kvkeep_core::Durability;
 use kvkeep_tests::node::{binary, disk_folder};
 use kvkeep_tests::{blocks, http, layouts, payload};
+use kvkeep_waiting::eventually_blocking;
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde_json::Value;
 
@@ -22,8 +22,6 @@ const NETWORK: &str = "127.0.0.";
 const MAX_COMMANDS: usize = 14;
 const NODES: usize = 3;
 const BLOCK_BYTES: usize = 4096;
-/// Time limit for a change in the console.
-const CHANGE_WAIT: Duration = Duration::from_secs(60);
 
 /// Returns the shell blocks of the section up to the one that starts the console.
 fn documented_blocks() -> Vec<&'static str> {
@@ -79,16 +77,11 @@ impl Drop for Terminal {
 /// Waits until the console shows something, and returns its state.
 pub fn wait_until(url: &str, what: &str, is_shown: impl Fn(&Value) -> bool) -> Value {
     let (address, path) = url.trim_start_matches("http://").split_once('/').expect("a path");
-    let since = Instant::now();
-    loop {
+    eventually_blocking(&format!("the console shows {what}"), || {
         let reply = http::request(address, "GET", &format!("/{path}state"), &[], "").expect("the console replies");
-        let state = serde_json::from_str(&reply.body).expect("JSON");
-        if is_shown(&state) {
-            return state;
-        }
-        assert!(since.elapsed() < CHANGE_WAIT, "the console must show {what}: {state}");
-        std::thread::sleep(Duration::from_millis(50));
-    }
+        let state: Value = serde_json::from_str(&reply.body).expect("JSON");
+        if is_shown(&state) { Ok(state) } else { Err(state) }
+    })
 }
 
 #[tokio::test(flavor = "multi_thread")]

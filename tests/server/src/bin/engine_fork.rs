@@ -14,21 +14,20 @@
 use std::io::Read as _;
 use std::os::fd::AsRawFd as _;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use kvkeep_client::engine::{Engine, EngineConfig, Outcome};
 use kvkeep_client::{Call, ClientConfig, Geometry, GetItem, LookupQuery, Put, PutBlock, Region};
 use kvkeep_core::RequestId;
 use kvkeep_tests::{layouts, payload};
+use kvkeep_waiting::{eventually_blocking, patience};
 
 const BYTES: usize = 64 << 10;
 /// Number of blocks in a prefix.
 const PREFIX: usize = 8;
 /// Number of threads that use the engine during the fork.
 const THREADS: usize = 3;
-/// Time limit that is enough for every machine. The tests have shorter ones.
-const MAX_READY: Duration = Duration::from_secs(60);
 
 /// Memory for the blocks of both processes. Each process uses its own half.
 struct Memory {
@@ -63,7 +62,7 @@ impl Memory {
         let items = keys(prefix).into_iter().map(GetItem::of).collect();
         let places = self.geometry.slices(&(first as u32..(first + PREFIX) as u32).collect::<Vec<_>>()).unwrap();
         let ticket = engine.submit_get(0, items, places, None, call(b"get")).unwrap().unwrap();
-        let done = engine.wait(0, 8, MAX_READY).unwrap();
+        let done = engine.wait(0, 8, patience()).unwrap();
         assert!(done.len() == 1 && done[0].ticket == ticket, "{done:?}");
         let Outcome::Get(got) = &done[0].outcome else { panic!("a get was submitted") };
         assert!(got.iter().all(|g| g.is_hit()), "{got:?}");
@@ -80,7 +79,7 @@ fn keys(prefix: u64) -> Vec<Bytes> {
 }
 
 fn call(request: &[u8]) -> Call {
-    Call::of(RequestId::new(request).unwrap()).within(MAX_READY)
+    Call::of(RequestId::new(request).unwrap()).within(patience())
 }
 
 /// Takes a lease on a prefix that lasts longer than the test.
@@ -98,7 +97,7 @@ fn say(words: &str) {
 }
 
 fn child(engine: &Engine, memory: &Memory, parents: &Parents) {
-    assert!(engine.ready(MAX_READY).unwrap(), "{:?}", engine.describe());
+    assert!(engine.ready(patience()).unwrap(), "{:?}", engine.describe());
     assert_ne!(engine.instance().unwrap(), parents.instance);
     assert_ne!(engine.event_fd(0).unwrap().as_raw_fd(), parents.event_fd);
     assert!(engine.cancel(parents.ticket).is_err(), "a ticket of the parent");
@@ -127,10 +126,10 @@ fn main() {
     let mut config = EngineConfig::new("fork", layouts::plain(BYTES as u64), "weights");
     config.client = ClientConfig::to(endpoint);
     // A slow reply of a busy machine must not count as a lost server.
-    config.client.liveness_timeout = Duration::from_secs(10);
+    config.client.liveness_timeout = kvkeep_tests::node::liveness_timeout();
     let engine = Engine::open(config).unwrap();
     let memory = Memory::new();
-    assert!(engine.ready(MAX_READY).unwrap(), "{:?}", engine.describe());
+    assert!(engine.ready(patience()).unwrap(), "{:?}", engine.describe());
     memory.put(&engine, 1, 0);
     memory.got(&engine, 1, PREFIX);
     lease(&engine, 1);
@@ -148,11 +147,7 @@ fn main() {
                 }
             });
         }
-        let began = Instant::now();
-        while calls.load(Ordering::Relaxed) < 100 {
-            assert!(began.elapsed() < MAX_READY);
-            std::thread::yield_now();
-        }
+        eventually_blocking("the threads make calls", || calls.load(Ordering::Relaxed) >= 100);
         // SAFETY: the child has only this thread. It uses the engine, which supports this, memory from malloc, which glibc
         // makes usable in children, and system calls. It takes no lock that another thread of the parent can hold, and ends
         // without running code of the parent.
@@ -166,7 +161,7 @@ fn main() {
             _ => {}
         }
         // The completion of the call during the fork arrives in this process only.
-        let done = engine.wait(0, 8, MAX_READY).unwrap();
+        let done = engine.wait(0, 8, patience()).unwrap();
         assert!(done.len() == 1 && done[0].ticket == parents.ticket, "{done:?}");
         memory.got(&engine, 1, PREFIX);
         stop.store(true, Ordering::Relaxed);
@@ -174,6 +169,6 @@ fn main() {
     assert_eq!(engine.counters().unwrap().forks, 0);
     say(&format!("parent ok {}", std::process::id()));
     loop {
-        std::thread::sleep(MAX_READY);
+        std::thread::park();
     }
 }

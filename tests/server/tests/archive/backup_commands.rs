@@ -12,6 +12,7 @@ use kvkeep_core::{Handle, NamespaceId, Tier, WeightsVersion};
 use kvkeep_tests::blocks::namespace;
 use kvkeep_tests::cluster::Cluster;
 use kvkeep_tests::{Node, Options, layouts, payload};
+use kvkeep_waiting::eventually;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
@@ -92,7 +93,7 @@ async fn contents(node: &Node) -> BTreeMap<String, String> {
         for s in sessions.list(&ListSessions::default(), 1000, &call).await.unwrap().0 {
             let mut items = Vec::new();
             if s.weights_current {
-                eventually(node, "the node has the session", async || {
+                eventually("the node has the session", async || {
                     let restoring = sessions.restore(&s.id, &Default::default(), &call).await.unwrap();
                     restoring.finish().await.unwrap().missing.is_empty()
                 })
@@ -237,7 +238,7 @@ async fn conversations_that_grow_and_change_places_with_their_branches_are_all_i
         std::future::pending::<()>().await;
     };
     let backing_up = async {
-        eventually(&source, "the load runs", async || acknowledged.load(Ordering::Relaxed) >= 5).await;
+        eventually("the load runs", async || acknowledged.load(Ordering::Relaxed) >= 5).await;
         let child = spawn(&source, &backup(&vault, "create"));
         tokio::task::spawn_blocking(|| child.wait_with_output()).await.unwrap().unwrap()
     };
@@ -415,7 +416,7 @@ async fn idle_sessions_are_included_and_are_decrypted_only_on_request() {
     let source = Node::start(large(vault.encrypted_options(), RECORDS_LEAVE));
     let ns = engine(&source).await;
     session(&ns, "idle", 1, 3).await;
-    all_leave(&source, &ns).await;
+    all_leave(&ns).await;
     ns.remove(&keys(1, 0..3), &patient()).await.unwrap();
     let with_key = |words| format!("{} --key-file {}", backup(&vault, words), vault.key_file());
     ask(&source, &with_key("create"));

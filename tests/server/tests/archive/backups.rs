@@ -9,6 +9,7 @@ use kvkeep_client::sessions::{Append, OpenSession, Restore};
 use kvkeep_tests::cluster::Cluster;
 use kvkeep_tests::s3::{S3Fault, S3Server};
 use kvkeep_tests::{Node, Options};
+use kvkeep_waiting::eventually;
 
 use kvkeep_core::ErrorKind as Refusal;
 
@@ -261,7 +262,7 @@ async fn a_cluster_that_is_recovered_from_an_outdated_node_gets_the_archived_sta
     engine(&cluster.nodes[2]).await.sessions().get("unchanged", &Call::default()).await.unwrap();
     archived(&cluster.nodes[2]).await;
     cluster.nodes[2].terminate().await;
-    eventually(&cluster.nodes[0], "the others go on", async || extend(&ns, "behind", 1, 5..10).await.is_ok()).await;
+    eventually("the others go on", async || extend(&ns, "behind", 1, 5..10).await.is_ok()).await;
     archived(&cluster.nodes[0]).await;
     let mut last = cluster.nodes.remove(2);
     drop(cluster.nodes.split_off(0));
@@ -275,7 +276,7 @@ async fn a_cluster_that_is_recovered_from_an_outdated_node_gets_the_archived_sta
     for lost in [1, 2] {
         client.admin().force_remove_node(lost, &Call::default()).await.unwrap();
     }
-    eventually(&last, "both are whole", async || copies(&last) == ["behind current 10", "unchanged current 5"]).await;
+    eventually("both are whole", async || copies(&last) == ["behind current 10", "unchanged current 5"]).await;
     let ns = engine(&last).await;
     assert_session(&ns, "behind", &[(1, 0..10)]).await;
     assert_session(&ns, "unchanged", &[(2, 0..5)]).await;
@@ -306,7 +307,7 @@ async fn a_session_that_cannot_catch_up_is_reported_and_not_deleted() {
     assert!(ctl(&node, "status").1["warnings"].to_string().contains("behind their archived copy"));
     assert!(ns.sessions().delete("a", &Call::default()).await.is_err());
     ask(&node, "tenant set-quota default --nvme 32MiB");
-    eventually(&node, "the advice works", async || ctl(&node, "archive restore --all").0 == 0).await;
+    eventually("the advice works", async || ctl(&node, "archive restore --all").0 == 0).await;
     assert_session(&ns, "a", &[(1, 0..10)]).await;
 }
 
@@ -341,7 +342,7 @@ async fn neither_an_expiry_nor_a_tombstone_in_the_backup_deletes_a_newer_copy() 
     vault.unmount();
     node.restart();
     let has_expired = async || ask(&node, "session list")["sessions"].as_array().unwrap().is_empty();
-    eventually(&node, "the old states expire", has_expired).await;
+    eventually("the old states expire", has_expired).await;
     vault.mount();
     archived(&node).await;
     assert_eq!(ask(&node, "archive restore --all")["restored_sessions"], 3);
@@ -387,7 +388,7 @@ async fn a_backup_from_before_a_rotation_names_its_key_and_both_ways_out_work() 
         ctl(&node, "archive restore --all");
         ns.sessions().tokens_all("a", &Call::default()).await.is_ok_and(|read| read.ids.len() == 80)
     };
-    eventually(&node, "the archive repairs the session", is_repaired).await;
+    eventually("the archive repairs the session", is_repaired).await;
     assert_session(&ns, "a", &[(1, 0..5)]).await;
 }
 
@@ -411,7 +412,7 @@ async fn a_discarded_conversation_expires_with_its_session() {
     let ns = engine(&node).await;
     let brief = OpenSession { ttl: Some(Duration::from_secs(1)), ..durable() };
     ns.sessions().open("a", &brief, &call).await.unwrap();
-    eventually(&node, "all objects are deleted", async || vault.files("sessions").is_empty()).await;
+    eventually("all objects are deleted", async || vault.files("sessions").is_empty()).await;
     assert_eq!(ns.sessions().open("a", &durable(), &call).await.unwrap().0.blocks, 0);
 }
 

@@ -6,6 +6,7 @@ use std::path::Path;
 
 use kvkeep_client::Call;
 use kvkeep_tests::{Node, Options};
+use kvkeep_waiting::eventually;
 
 use crate::support::*;
 
@@ -55,7 +56,7 @@ async fn a_refused_object_or_key_affects_only_its_session_and_is_read_when_it_is
     assert!(ctl(&node, "encryption rotate").1.to_string().contains("keep the old keys"));
 
     [&key, &object].iter().for_each(|path| set_mode(path, 0o600));
-    eventually(&node, "the objects are read", async || ctl(&node, "archive status").0 == 0).await;
+    eventually("the objects are read", async || ctl(&node, "archive status").0 == 0).await;
     ask(&node, "archive restore --all");
     assert_session(&ns, "cold", &[(3, 0..8)]).await;
     assert_session(&ns.sessions().open_private("private", &durable(), &call).await.unwrap().0, "private", &[(1, 0..4)])

@@ -6,6 +6,7 @@ use kvkeep_client::{Call, LookupQuery};
 use kvkeep_core::ErrorKind as Refusal;
 use kvkeep_core::reserved_names::is_private;
 use kvkeep_tests::Node;
+use kvkeep_waiting::eventually;
 
 use crate::backups::{back_up, put_back};
 use crate::idle::{RECORDS_LEAVE, all_leave, is_refused, large};
@@ -47,10 +48,8 @@ async fn a_backup_brings_back_no_deleted_session_and_no_removed_namespace() {
     );
     gives_no_hit(&node, 1).await;
     let namespaces = async || node.client().await.admin().namespaces(&call).await.unwrap();
-    eventually(&node, "the private namespace is gone", async || {
-        !namespaces().await.iter().any(|one| is_private(&one.name))
-    })
-    .await;
+    eventually("the private namespace is gone", async || !namespaces().await.iter().any(|one| is_private(&one.name)))
+        .await;
 }
 
 async fn gives_no_hit(node: &Node, prefix: u64) {
@@ -59,7 +58,7 @@ async fn gives_no_hit(node: &Node, prefix: u64) {
         ctl(node, "fsck --collect-garbage");
         ns.lookup(&LookupQuery::of(keys(prefix, 0..1)), &Call::default()).await.unwrap().prefix_blocks == 0
     };
-    eventually(node, "its blocks are gone", is_gone).await;
+    eventually("its blocks are gone", is_gone).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -70,12 +69,12 @@ async fn a_deletion_covers_damaged_copies_former_namespaces_and_objects_that_com
     let ns = engine(&node).await;
     let other = other_tenant(&node).await;
     session(&ns, "damaged", 1, 2).await;
-    all_leave(&node, &ns).await;
+    all_leave(&ns).await;
     let damaged = vault.files("sessions").pop().unwrap();
     flip(&damaged, |_| 100);
     for (ns, id, prefix) in [(&ns, "idle", 2), (&ns, "former", 3), (&other, "former", 4)] {
         session(ns, id, prefix, 2).await;
-        all_leave(&node, ns).await;
+        all_leave(ns).await;
     }
     let objects: Vec<_> =
         vault.files("sessions").into_iter().filter_map(|path| Some((fs::read(&path).ok()?, path))).collect();
@@ -93,9 +92,9 @@ async fn a_deletion_covers_damaged_copies_former_namespaces_and_objects_that_com
     let next_model = kvkeep_tests::blocks::namespace(&node.client().await, &kvkeep_tests::layouts::plain(64)).await;
     assert!(next_model.sessions().erase("former", &call).await.unwrap());
     // A listing also succeeds while the damaged object is there but has not been read.
-    eventually(&node, "the damaged object is deleted", async || !damaged.exists()).await;
-    eventually(&node, "it is scanned", async || ctl(&node, "archive status").1["is_read_completely"] == true).await;
-    eventually(&node, "only the other tenant's is left", async || {
+    eventually("the damaged object is deleted", async || !damaged.exists()).await;
+    eventually("it is scanned", async || ctl(&node, "archive status").1["is_read_completely"] == true).await;
+    eventually("only the other tenant's is left", async || {
         copies(&node) == ["former only_archived 2"] && ctl(&node, "archive list").0 == 0
     })
     .await;

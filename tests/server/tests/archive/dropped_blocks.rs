@@ -3,6 +3,7 @@
 use kvkeep_client::{Call, Namespace};
 use kvkeep_tests::blocks::found;
 use kvkeep_tests::{Node, Options, layouts};
+use kvkeep_waiting::eventually;
 
 use crate::support::*;
 
@@ -33,7 +34,7 @@ async fn archived_blocks_stay_dropped_when_their_weights_return() {
     session(&ns, "later", 3, 1).await;
     archived(&node).await;
     let are_deleted = async || ask(&node, "archive status")["uncompressed_bytes"] == BLOCK_BYTES;
-    eventually(&node, "the dropped blocks of both sessions are deleted", are_deleted).await;
+    eventually("the dropped blocks of both sessions are deleted", are_deleted).await;
     assert_only_token_ids(&ns, "only-archived", 1).await;
     assert_only_token_ids(&ns, "a", 2).await;
     drop(node);
@@ -87,7 +88,7 @@ async fn archived_prefixes_are_deleted_after_a_drop() {
         put(&ns, prefixes.next().unwrap(), 0..64).await.unwrap();
         !vault.files("prefixes").is_empty()
     };
-    eventually(&node, "a prefix is archived", fill).await;
+    eventually("a prefix is archived", fill).await;
     ask(&node, "namespace drop-blocks test --yes");
-    eventually(&node, "the prefixes are deleted", async || vault.files("prefixes").is_empty()).await;
+    eventually("the prefixes are deleted", async || vault.files("prefixes").is_empty()).await;
 }

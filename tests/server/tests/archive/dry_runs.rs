@@ -1,6 +1,7 @@
 //! `--dry-run`. Those of `archive take-over` and `archive accept-loss` are also tested in `owners` and `losses`.
 
 use kvkeep_tests::Node;
+use kvkeep_waiting::eventually;
 
 use crate::idle::{RECORDS_LEAVE, all_leave, large};
 use crate::support::*;
@@ -13,7 +14,7 @@ async fn a_dry_run_names_the_loss_without_a_terminal_and_changes_nothing_even_wi
     let ns = engine(&node).await;
     session(&ns, "a", 1, 3).await;
     session(&ns, "b", 2, 1).await;
-    all_leave(&node, &ns).await;
+    all_leave(&ns).await;
     for (command, loss) in [
         ("archive prune --older-than 0s --idle", "delete 2 sessions that exist only in the archive (2 idle"),
         ("archive prune --older-than 0s", "delete no session"),
@@ -36,5 +37,5 @@ async fn a_dry_run_names_the_loss_without_a_terminal_and_changes_nothing_even_wi
     ask(&node, "session restore a");
     assert_session(&ns, "a", &[(1, 0..3)]).await;
     ask(&node, "session delete a --yes");
-    eventually(&node, "a real deletion is logged", async || node.log().contains("DeleteSession")).await;
+    eventually("a real deletion is logged", async || node.log().contains("DeleteSession")).await;
 }

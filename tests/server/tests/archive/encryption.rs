@@ -9,6 +9,7 @@ use kvkeep_core::Durability;
 use kvkeep_crypto::{DataKey, EncryptionSection, MasterKeys, Seal, WrappedKey};
 use kvkeep_tests::blocks::{found, namespace, store};
 use kvkeep_tests::{Node, Options, layouts, payload};
+use kvkeep_waiting::eventually;
 
 use crate::support::*;
 
@@ -245,7 +246,7 @@ async fn a_node_without_the_master_key_of_its_archive_writes_nothing_there_and_r
         let ns = engine(&node).await;
         assert!(ns.sessions().open("a", &durable(), &call).await.unwrap_err().to_string().contains("master key"));
         session(&ns, "b", 2, 4).await;
-        eventually(&node, "the takeover is refused", async || {
+        eventually("the takeover is refused", async || {
             ctl(&node, "archive status").1.to_string().contains("cannot confirm its owner")
         })
         .await;
@@ -265,11 +266,11 @@ async fn a_missing_data_key_stops_the_start_and_a_destroyed_one_does_not() {
     extend(&private, "private", 2, 0..4).await.unwrap();
     let (folder, list) = (node.data_dir().join("nvme/keys"), node.data_dir().join("nvme/expected-keys"));
     let is_listed = async || fs::read_to_string(&list).is_ok_and(|text| text.lines().count() == 2);
-    eventually(&node, "both keys are listed", is_listed).await;
+    eventually("both keys are listed", is_listed).await;
     assert!(private.sessions().delete("private", &call).await.unwrap());
     node.kill();
     node.restart();
-    eventually(&node, "one key is left", async || files(&folder).len() == 1).await;
+    eventually("one key is left", async || files(&folder).len() == 1).await;
     node.terminate().await;
 
     let (key, aside) = (files(&folder).remove(0), node.beside("key"));
@@ -323,6 +324,6 @@ async fn a_key_without_objects_is_deleted_only_after_the_grace_time() {
     tokio::time::sleep(std::time::Duration::from_secs(4)).await;
     assert_eq!(vault.files("keys").len(), 1);
     drop(node);
-    let node = Node::start(vault.encrypted_options());
-    eventually(&node, "the key is deleted", async || vault.files("keys").is_empty()).await;
+    let _node = Node::start(vault.encrypted_options());
+    eventually("the key is deleted", async || vault.files("keys").is_empty()).await;
 }

@@ -11,6 +11,7 @@ use kvkeep_core::{ErrorKind as Refusal, Tier};
 use kvkeep_tests::cluster::Cluster;
 use kvkeep_tests::s3::{S3Fault, S3Server};
 use kvkeep_tests::{Node, Options, layouts};
+use kvkeep_waiting::eventually;
 
 use crate::support::*;
 
@@ -29,13 +30,13 @@ pub async fn active(ns: &Namespace) -> Vec<String> {
     sessions.into_iter().map(|session| session.id).collect()
 }
 
-pub async fn all_leave(node: &Node, ns: &Namespace) {
-    eventually(node, "all sessions leave", async || active(ns).await.is_empty()).await;
+pub async fn all_leave(ns: &Namespace) {
+    eventually("all sessions leave", async || active(ns).await.is_empty()).await;
 }
 
 pub async fn blocks_leave(node: &Node, id: &str) {
     let have_left = async || ask(node, &format!("archive list {id}"))["archived_sessions"][0]["blocks_left"] == true;
-    eventually(node, "the blocks leave", have_left).await;
+    eventually("the blocks leave", have_left).await;
 }
 
 pub fn is_refused<T>(result: &kvkeep_client::Result<T>, kind: Refusal) -> bool {
@@ -60,9 +61,9 @@ async fn every_call_on_any_node_brings_back_an_idle_session() {
         extend(&first, id, prefix, 3..5).await.unwrap();
     }
     let before = first.sessions().get("get", &call).await.unwrap();
-    all_leave(&cluster.nodes[0], &first).await;
+    all_leave(&first).await;
     for node in &cluster.nodes {
-        eventually(node, "NVMe is free", async || ask(node, "fsck --collect-garbage")["durable_parts"] == 0).await;
+        eventually("NVMe is free", async || ask(node, "fsck --collect-garbage")["durable_parts"] == 0).await;
     }
 
     let sessions = ns.sessions();
@@ -84,7 +85,7 @@ async fn every_call_on_any_node_brings_back_an_idle_session() {
     );
     assert!(sessions.delete("delete", &call).await.unwrap() && !sessions.delete("delete", &call).await.unwrap());
 
-    eventually(&cluster.nodes[0], "only the pinned one stays", async || active(&first).await == ["pin"]).await;
+    eventually("only the pinned one stays", async || active(&first).await == ["pin"]).await;
     let ns = engine(&cluster.nodes[1]).await;
     for (id, prefix, blocks) in
         [("get", 1, 5), ("append", 5, 6), ("repeat", 6, 5), ("child", 7, 4), ("truncate", 8, 2), ("close", 10, 5)]
@@ -102,7 +103,7 @@ async fn an_unreachable_archive_is_an_error_and_no_empty_session_is_created() {
     let call = Call::default();
     let mut node = Node::start(large(vault.options(), RECORDS_LEAVE));
     session(&engine(&node).await, "a", 1, 5).await;
-    all_leave(&node, &engine(&node).await).await;
+    all_leave(&engine(&node).await).await;
     vault.unmount();
     for _ in ["before a restart", "after it"] {
         let sessions = engine(&node).await.sessions();
@@ -169,7 +170,7 @@ async fn idle_durable_sessions_make_way_for_new_ones_and_for_returning_ones() {
         assert_eq!(ask(&node, "archive list 0")["archived_sessions"][0]["blocks_left"], true);
         for prefix in [0, 1, count - 1] {
             let id = prefix.to_string();
-            eventually(&node, "it returns", async || ns.sessions().open(&id, &durable(), &call).await.is_ok()).await;
+            eventually("it returns", async || ns.sessions().open(&id, &durable(), &call).await.is_ok()).await;
             extend(&ns, &id, prefix, 130..131).await.unwrap();
             assert_session(&ns, &id, &[(prefix, 0..131)]).await;
         }
@@ -184,7 +185,7 @@ async fn the_next_turn_does_not_download_the_blocks_that_its_engine_has_loaded()
     let mut node = Node::start(large(vault.options(), RECORDS_LEAVE));
     let ns = engine(&node).await;
     session(&ns, "a", 1, 400).await;
-    all_leave(&node, &ns).await;
+    all_leave(&ns).await;
     ns.remove(&keys(1, 0..400), &call).await.unwrap();
     node.terminate().await;
     node.options_mut().sections = node.options().sections.replace(RECORDS_LEAVE, "");
@@ -218,7 +219,7 @@ async fn the_sessions_that_were_used_least_leave_first() {
     archived(&node).await;
     session(&ns, "new", 3, 1).await;
     session(&ns, "newest", 4, 1).await;
-    eventually(&node, "one leaves", async || active(&ns).await.len() == 3).await;
+    eventually("one leaves", async || active(&ns).await.len() == 3).await;
     assert_eq!(active(&ns).await, ["new", "newest", "often"]);
 }
 
@@ -237,7 +238,7 @@ async fn a_session_leaves_only_with_a_sound_copy_and_later_damage_is_an_error() 
     node.options_mut().sections += BLOCKS_LEAVE;
     node.restart();
     blocks_leave(&node, "a").await;
-    eventually(&node, "it was uploaded again", async || !damaged.exists()).await;
+    eventually("it was uploaded again", async || !damaged.exists()).await;
 
     let ns = engine(&node).await;
     ns.remove(&keys(1, 0..10), &call).await.unwrap();
@@ -295,7 +296,7 @@ async fn lists_include_idle_sessions_and_a_deletion_includes_idle_branches() {
         options.open = durable();
         ns.sessions().save(id, &conversation, &options, &call).await.unwrap();
     }
-    all_leave(&node, &ns).await;
+    all_leave(&ns).await;
     ns.sessions().pin("s10", Tier::Nvme, &call).await.unwrap();
     let which = ListSessions { id_prefix: "s".into(), ..ListSessions::default() };
     let mut token = Default::default();
@@ -341,12 +342,10 @@ async fn the_scan_deletes_expired_sessions_and_old_blocks_and_continues_after_a_
             .unwrap();
         extend(&ns, &prefix.to_string(), prefix, 0..2).await.unwrap();
     }
-    all_leave(&node, &ns).await;
+    all_leave(&ns).await;
     let status = |node: &Node| ask(node, "archive status");
-    eventually(&node, "the expired ones are gone", async || {
-        status(&node)["sessions"] == 20 && copies(&node).len() == 20
-    })
-    .await;
+    eventually("the expired ones are gone", async || status(&node)["sessions"] == 20 && copies(&node).len() == 20)
+        .await;
     assert!(is_refused(&ns.sessions().get("25", &call).await, Refusal::UnknownSession));
 
     node.terminate().await;
@@ -356,8 +355,8 @@ async fn the_scan_deletes_expired_sessions_and_old_blocks_and_continues_after_a_
     let mut scanned = Vec::new();
     for _ in 0..2 {
         node.restart();
-        eventually(&node, "a page is scanned", async || status(&node)["is_read_completely"] == true).await;
-        eventually(&node, "it is recorded", async || scanned.last() != Some(&status(&node)["scanned_objects"])).await;
+        eventually("a page is scanned", async || status(&node)["is_read_completely"] == true).await;
+        eventually("it is recorded", async || scanned.last() != Some(&status(&node)["scanned_objects"])).await;
         scanned.push(status(&node)["scanned_objects"].clone());
         // The head of each of the 20 has about 1,000 bytes.
         assert!(status(&node)["read_bytes"].as_u64() < Some(10_000), "a start reads no idle session");
@@ -365,7 +364,7 @@ async fn the_scan_deletes_expired_sessions_and_old_blocks_and_continues_after_a_
     }
     node.options_mut().sections = sections + "keep_blocks_ms = 1000";
     node.restart();
-    eventually(&node, "only token ids remain", async || status(&node)["uncompressed_bytes"] == 0).await;
+    eventually("only token ids remain", async || status(&node)["uncompressed_bytes"] == 0).await;
     let ns = engine(&node).await;
     let (session, created) = ns.sessions().open("7", &durable(), &call).await.unwrap();
     assert_eq!((session.blocks, created), (0, false));
@@ -384,9 +383,9 @@ async fn fsck_prune_and_the_deletion_of_keys_reach_idle_sessions_and_can_be_resu
         session(&ns, &prefix.to_string(), prefix, 2).await;
     }
     session(&other, "theirs", 20, 2).await;
-    all_leave(&node, &ns).await;
-    all_leave(&node, &other).await;
-    eventually(&node, "no orphan is left", async || vault.files("sessions").len() == 13).await;
+    all_leave(&ns).await;
+    all_leave(&other).await;
+    eventually("no orphan is left", async || vault.files("sessions").len() == 13).await;
     let last = vault.files("sessions").pop().unwrap();
     flip(&last, |len| len / 2);
     let (code, checked) = ctl(&node, "archive fsck --verify");
@@ -428,7 +427,7 @@ async fn prune_deletes_two_sessions_whose_names_share_their_record_of_departures
     let twin = (0u32..).map(|n| n.to_string()).find(|id| bucket(id) == bucket("a")).unwrap();
     session(&ns, "a", 1, 1).await;
     session(&ns, &twin, 2, 1).await;
-    all_leave(&node, &ns).await;
+    all_leave(&ns).await;
     assert_eq!(ask(&node, "archive prune --older-than 0s --idle --yes")["deleted_sessions"], 2);
 }
 
@@ -464,9 +463,9 @@ async fn the_record_of_a_session_with_many_uploads_returns_after_three_rounds_of
     node.terminate().await;
     node.options_mut().sections += RECORDS_LEAVE;
     node.restart();
-    all_leave(&node, &engine(&node).await).await;
+    all_leave(&engine(&node).await).await;
     session(&engine(&node).await, "b", 2, 1).await;
-    all_leave(&node, &engine(&node).await).await;
+    all_leave(&engine(&node).await).await;
     node.terminate().await;
     node.options_mut().sections =
         node.options().sections.replace("list_interval_ms = 2000", "list_interval_ms = 3600000\nheartbeat_ms = 60000");
@@ -509,7 +508,7 @@ async fn an_interrupted_restore_or_prune_continues_at_the_token_that_it_has_prin
         options.sections = options.sections.replace("list_interval_ms = 200", "list_interval_ms = 60000");
         let node = Node::start(options);
         // The takeover would outlast these calls.
-        eventually(&node, "it takes over", async || ctl(&node, "archive status").1["ownership"] == "owner").await;
+        eventually("it takes over", async || ctl(&node, "archive status").1["ownership"] == "owner").await;
         let mut ctl = Command::new(kvkeep_tests::node::binary("kvkeepctl"));
         ctl.env_clear().args(["--endpoint", &node.endpoint(), "archive"]).args(command.split(' '));
         let mut running = ctl.stderr(Stdio::piped()).spawn().unwrap();

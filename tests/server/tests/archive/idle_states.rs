@@ -6,6 +6,7 @@ use kvkeep_client::Call;
 use kvkeep_client::sessions::OpenSession;
 use kvkeep_core::ErrorKind as Refusal;
 use kvkeep_tests::Node;
+use kvkeep_waiting::eventually;
 
 use crate::idle::{BLOCKS_LEAVE, RECORDS_LEAVE, active, all_leave, blocks_leave, is_refused, large};
 use crate::support::*;
@@ -25,7 +26,7 @@ async fn no_older_state_takes_the_place_of_an_idle_session_whose_last_upload_is_
     node.terminate().await;
     node.options_mut().sections += RECORDS_LEAVE;
     node.restart();
-    all_leave(&node, &engine(&node).await).await;
+    all_leave(&engine(&node).await).await;
     flip(vault.files("").last().unwrap(), |_| 100);
     node.kill();
     node.restart();
@@ -54,7 +55,7 @@ async fn a_session_that_expires_before_its_upload_does_not_return_with_its_forme
         .open("a", &OpenSession { ttl: Some(Duration::from_millis(1)), ..durable() }, &call)
         .await
         .unwrap();
-    all_leave(&node, &engine(&node).await).await;
+    all_leave(&engine(&node).await).await;
     node.kill();
     vault.mount();
     node.restart();
@@ -70,18 +71,18 @@ async fn the_copies_for_former_weights_end_when_their_session_expires() {
         let mut node = Node::start(large(vault.options(), RECORDS_LEAVE));
         let mut ns = engine(&node).await;
         session(&ns, "a", 1, 2).await;
-        all_leave(&node, &ns).await;
+        all_leave(&ns).await;
         ns = ns.update_weights("weights-2", &call).await.unwrap();
         ns.sessions().open("a", &durable(), &call).await.unwrap();
         ns.sessions().truncate("a", 0, false, &call).await.unwrap();
         extend(&ns, "a", 2, 0..2).await.unwrap();
-        all_leave(&node, &ns).await;
+        all_leave(&ns).await;
         node.terminate().await;
         node.options_mut().sections = large(vault.options(), settings).sections;
         node.restart();
         ns = engine(&node).await.update_weights("weights-3", &call).await.unwrap();
         ns.sessions().open("a", &with_ttl(ttl_ms), &call).await.unwrap();
-        eventually(&node, "no copy is left", async || vault.files("sessions").is_empty()).await;
+        eventually("no copy is left", async || vault.files("sessions").is_empty()).await;
         assert!(is_refused(&ns.sessions().get("a", &call).await, Refusal::UnknownSession));
     }
 }
@@ -93,16 +94,16 @@ async fn a_former_copy_that_is_continued_outlives_the_one_that_had_superseded_it
     let node = Node::start(large(vault.options(), RECORDS_LEAVE));
     let ns = engine(&node).await;
     session(&ns, "a", 1, 2).await;
-    all_leave(&node, &ns).await;
+    all_leave(&ns).await;
     let former = ask(&node, "archive list a")["archived_sessions"][0]["copy_id"].as_str().unwrap().to_owned();
     let ns = ns.update_weights("weights-2", &call).await.unwrap();
     ns.sessions().open("a", &with_ttl(15_000), &call).await.unwrap();
-    all_leave(&node, &ns).await;
+    all_leave(&ns).await;
     let ns = ns.update_weights("weights-1", &call).await.unwrap();
     ask(&node, &format!("archive restore a --copy {former}"));
     extend(&ns, "a", 1, 2..3).await.unwrap();
-    all_leave(&node, &ns).await;
-    eventually(&node, "one copy is deleted", async || copies(&node).len() < 2).await;
+    all_leave(&ns).await;
+    eventually("one copy is deleted", async || copies(&node).len() < 2).await;
     assert_eq!(copies(&node), ["a only_archived 3"]);
 }
 
@@ -122,7 +123,7 @@ async fn an_undone_creation_does_not_return_from_the_folder_of_an_expired_sessio
     archived(&node).await;
     assert!(ns.sessions().undo_creation(&created, &call).await.unwrap());
     assert!(is_refused(&ns.sessions().get("a", &call).await, Refusal::UnknownSession));
-    eventually(&node, "no copy is left", async || vault.files("sessions").is_empty()).await;
+    eventually("no copy is left", async || vault.files("sessions").is_empty()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -134,7 +135,7 @@ async fn a_node_without_its_archive_refuses_sessions_that_have_left_because_of_t
     let ns = engine(&node).await;
     session(&ns, "idle", 1, 1).await;
     session(&ns, "active", 2, 1).await;
-    eventually(&node, "one leaves", async || active(&ns).await == ["active"]).await;
+    eventually("one leaves", async || active(&ns).await == ["active"]).await;
     node.terminate().await;
     node.options_mut().sections = format!("[archive]\n{limits}");
     node.restart();
@@ -180,7 +181,7 @@ async fn the_refused_calls_of_another_tenant_do_not_keep_a_session_active() {
     let mut foreign = other_tenant(&node).await;
     foreign.handle = ns.handle;
     ns.sessions().open("a", &durable(), &call).await.unwrap();
-    eventually(&node, "it leaves", async || {
+    eventually("it leaves", async || {
         assert!(is_refused(&foreign.sessions().get("a", &call).await, Refusal::UnknownNamespace));
         active(&ns).await.is_empty()
     })
@@ -199,7 +200,7 @@ async fn starts_with_a_clock_that_is_a_year_ahead_end_no_session_and_drop_no_blo
         extend(&ns, id, 1, 0..2).await.unwrap();
     }
     ns.sessions().pin("active", kvkeep_core::Tier::Nvme, &call).await.unwrap();
-    eventually(&node, "two leave", async || active(&ns).await == ["active"]).await;
+    eventually("two leave", async || active(&ns).await == ["active"]).await;
     archived(&node).await;
     node.terminate().await;
 

@@ -7,6 +7,7 @@ use kvkeep_core::{GroupId, RankId};
 use kvkeep_tests::blocks::namespace;
 use kvkeep_tests::cluster::Cluster;
 use kvkeep_tests::{Node, Options, layouts, payload};
+use kvkeep_waiting::eventually;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
@@ -114,7 +115,7 @@ async fn edited_sessions_hit_at_their_ends_from_the_archive() {
     let ns = hybrid_engine(&new).await;
     archived(&new).await;
     for chat in &chats {
-        eventually(&new, "the blocks are found", async || chat.is_found(&ns).await).await;
+        eventually("the blocks are found", async || chat.is_found(&ns).await).await;
     }
     for chat in &chats {
         chat.assert_bytes(&ns).await;
@@ -141,7 +142,7 @@ async fn edited_sessions_hit_at_their_ends_after_two_lost_disks() {
             let session = ns.sessions().get(id, &Call::default()).await;
             session.is_ok_and(|session| session.replicas.contains(&2) && session.replicas.contains(&3))
         };
-        eventually(&cluster.nodes[1], "both other nodes have the session", is_copied).await;
+        eventually("both other nodes have the session", is_copied).await;
     }
     drop(cluster.nodes.remove(0));
     for chat in chats {

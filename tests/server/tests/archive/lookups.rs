@@ -9,6 +9,7 @@ use kvkeep_core::forecast::{Forecast, PLAN_SCHEMA};
 use kvkeep_core::{KvLayout, Rule, Tier};
 use kvkeep_tests::blocks::{found, namespace};
 use kvkeep_tests::{Node, Options, layouts, payload};
+use kvkeep_waiting::eventually;
 use serde_json::json;
 
 use crate::support::*;
@@ -32,14 +33,14 @@ async fn a_lookup_reports_the_archive_with_a_verdict_and_a_get_loads_from_it() {
 
         let new = Node::start(vault.options());
         let ns = namespace(&new.client().await, &layout).await;
-        eventually(&new, "the blocks are found", async || prefix_blocks(&ns, 1, 30).await == 20).await;
-        eventually(&new, "the other blocks are found", async || prefix_blocks(&ns, 2, 40).await == 40).await;
+        eventually("the blocks are found", async || prefix_blocks(&ns, 1, 30).await == 20).await;
+        eventually("the other blocks are found", async || prefix_blocks(&ns, 2, 40).await == 40).await;
         let query = LookupQuery { statuses: true, ..LookupQuery::of(keys(1, 0..30)).leased(Duration::ZERO) };
         let unmeasured = ns.lookup(&query, &call).await.unwrap().estimate;
         assert_eq!((unmeasured.load_us, unmeasured.verdict()), (0, Verdict::Unspecified));
         assert_eq!(found(&ns, &keys(2, 0..40), BLOCK_BYTES).await, 40);
         let is_measured = async || ns.lookup(&query, &call).await.unwrap().estimate.load_us > 0;
-        eventually(&new, "the read is measured", is_measured).await;
+        eventually("the read is measured", is_measured).await;
         let prefix = ns.lookup(&query, &call).await.unwrap();
         assert_eq!((prefix.tiers[19], prefix.tiers[20]), (Some(Tier::Archive), None));
         assert_eq!((prefix.estimate.archive_bytes, prefix.estimate.verdict()), (20 * BLOCK_BYTES as u64, verdict));
@@ -69,7 +70,7 @@ async fn parts_from_the_archive_count_neither_for_dram_nor_for_other_nodes() {
 
     let new = Node::start(vault.options());
     let (ns, client, call) = (engine(&new).await, new.client().await, Call::default());
-    eventually(&new, "the blocks are found", async || prefix_blocks(&ns, 1, 5).await == 5).await;
+    eventually("the blocks are found", async || prefix_blocks(&ns, 1, 5).await == 5).await;
     let items: Vec<_> = keys(1, 0..5).into_iter().map(GetItem::of).collect();
     for (tier, dram_parts) in [(Tier::Archive, 0), (Tier::Dram, 5)] {
         assert!(ns.get(&items, None, &call).await.unwrap().iter().all(|part| part.tier == Some(tier)));
@@ -92,12 +93,12 @@ async fn tokens_from_the_archive_count_as_loaded_and_as_missed_by_the_plan() {
     options.arguments.extend(["--plan".to_owned(), plan.display().to_string()]);
     let new = Node::start(options);
     let (ns, query, call) = (engine(&new).await, LookupQuery::of(keys(1, 0..5)), Call::default().uncounted());
-    eventually(&new, "the blocks are found", async || ns.lookup(&query, &call).await.unwrap().prefix_blocks == 5).await;
+    eventually("the blocks are found", async || ns.lookup(&query, &call).await.unwrap().prefix_blocks == 5).await;
     for _ in ["from the archive", "from DRAM"] {
         assert_eq!(found(&ns, &query.keys, BLOCK_BYTES).await, 5);
     }
     let is_counted = async || ask(&new, "status")["benefit"]["loaded"] == json!({ "archive": 80, "dram": 80 });
-    eventually(&new, "both loads are counted", is_counted).await;
+    eventually("both loads are counted", is_counted).await;
     let status = ask(&new, "status");
     let missed = status["plan"]["quantities"].as_array().unwrap().iter().find(|q| q["name"] == "missed_percent");
     assert_eq!(missed.unwrap()["measured"].as_f64().unwrap().round(), 50.0);
@@ -138,7 +139,7 @@ async fn a_hybrid_model_is_found_in_the_archive_only_where_its_window_and_state_
 
     let new = Node::start(vault.options());
     let ns = namespace(&new.client().await, &layout).await;
-    eventually(&new, "the blocks are found", async || prefix_blocks(&ns, 1, 12).await == 12).await;
+    eventually("the blocks are found", async || prefix_blocks(&ns, 1, 12).await == 12).await;
     assert_eq!(prefix_blocks(&ns, 1, 8).await, 0);
     let parts = || blocks.iter().flat_map(|block| block.parts.iter().map(move |part| (block, part)));
     let items: Vec<_> = parts()
@@ -167,7 +168,7 @@ async fn a_prefix_is_archived_before_its_eviction_until_a_client_removes_it_or_i
         let sizes = vault.files("prefixes").into_iter().filter_map(|path| Some(path.metadata().ok()?.len()));
         sizes.filter(|bytes| *bytes >= 64 * BLOCK_BYTES as u64).count() >= 3
     };
-    eventually(&node, "prefixes are archived", fill).await;
+    eventually("prefixes are archived", fill).await;
     node.kill();
 
     let mut node = Node::start(options);
@@ -179,18 +180,18 @@ async fn a_prefix_is_archived_before_its_eviction_until_a_client_removes_it_or_i
         }
         kept.len() >= 2
     };
-    eventually(&node, "a new node finds them", find).await;
+    eventually("a new node finds them", find).await;
     assert_eq!(found(&ns, &keys(kept[0], 0..64), BLOCK_BYTES).await, 64);
     let objects = vault.files("prefixes").len();
     ns.remove(&keys(kept[1], 0..1), &Call::default()).await.unwrap();
-    eventually(&node, "the removed prefix is deleted", async || {
+    eventually("the removed prefix is deleted", async || {
         vault.files("prefixes").len() < objects && prefix_blocks(&ns, kept[1], 64).await == 0
     })
     .await;
     node.kill();
     node.options_mut().sections += "prefix_bytes = 1";
     node.restart();
-    eventually(&node, "surplus prefixes are deleted", async || {
+    eventually("surplus prefixes are deleted", async || {
         ask(&node, "archive status")["is_read_completely"] == true && ask(&node, "archive status")["objects"] == 0
     })
     .await;

@@ -8,6 +8,7 @@ use kvkeep_client::Call;
 use kvkeep_client::sessions::OpenSession;
 use kvkeep_core::ErrorKind as Refusal;
 use kvkeep_tests::Node;
+use kvkeep_waiting::eventually;
 
 use crate::backups::{back_up, put_back};
 use crate::idle::{RECORDS_LEAVE, all_leave, is_refused, large};
@@ -34,7 +35,7 @@ async fn missing_objects_are_an_error_in_every_cluster_until_they_are_back_or_gi
             ns.sessions().open(id, &durable(), &call).await.unwrap();
             extend(&ns, id, prefix, blocks.clone()).await.unwrap();
         }
-        all_leave(&node, &ns).await;
+        all_leave(&ns).await;
     }
     drop(node);
     let last = |id| files_of(&vault, "v1", id).pop().unwrap();
@@ -76,7 +77,7 @@ async fn a_lost_session_can_be_deleted_and_a_backup_of_its_deletion_neither_repo
     let ns = engine(&node).await;
     session(&ns, "gone", 1, 1).await;
     session(&ns, "reused", 2, 1).await;
-    all_leave(&node, &ns).await;
+    all_leave(&ns).await;
     files_of(&vault, "v1", "gone").into_iter().try_for_each(fs::remove_file).unwrap();
     reported(&node, "1 sessions have lost their newest state").await;
     for id in ["gone", "reused"] {
@@ -88,7 +89,7 @@ async fn a_lost_session_can_be_deleted_and_a_backup_of_its_deletion_neither_repo
     put_back(&mut node).await;
     node.restart();
     assert_eq!(engine(&node).await.sessions().open("reused", &durable(), &call).await.unwrap().0.blocks, 2);
-    eventually(&node, "nothing is reported", async || ctl(&node, "archive status").1["lost_sessions"] == 0).await;
+    eventually("nothing is reported", async || ctl(&node, "archive status").1["lost_sessions"] == 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -110,7 +111,7 @@ async fn a_backup_from_before_an_accepted_loss_does_not_undo_a_deletion() {
         let other = Node::start(large(vault.options(), ""));
         let ns = engine(&other).await;
         let has_receipt = async || files_of(&vault, "left", "a").iter().any(|receipt| !before.contains(receipt));
-        eventually(&other, "the idle session gets a receipt", has_receipt).await;
+        eventually("the idle session gets a receipt", has_receipt).await;
         (other, ns)
     };
     rebuild_until_receipt().await.0.terminate().await;
@@ -143,7 +144,7 @@ async fn sessions_that_vanish_with_their_receipts_are_counted() {
         for id in ids {
             session(&ns, id, 1, 1).await;
         }
-        all_leave(&node, &ns).await;
+        all_leave(&ns).await;
     }
     node.kill();
     ["a", "b", "last"].iter().flat_map(|id| files_of(&vault, "", id)).try_for_each(fs::remove_file).unwrap();
@@ -169,7 +170,7 @@ async fn an_idle_session_expires_long_before_the_scan_reaches_it() {
     let node = Node::start(options);
     let ns = engine(&node).await;
     ns.sessions().open("a", &OpenSession { ttl: Some(Duration::from_secs(6)), ..durable() }, &call).await.unwrap();
-    all_leave(&node, &ns).await;
-    eventually(&node, "it is deleted", async || ctl(&node, "archive status").1["deleted_objects"] != 0).await;
+    all_leave(&ns).await;
+    eventually("it is deleted", async || ctl(&node, "archive status").1["deleted_objects"] != 0).await;
     assert!(vault.files("sessions").is_empty() && ctl(&node, "archive status").1["scan_ended_unix_ms"].is_null());
 }

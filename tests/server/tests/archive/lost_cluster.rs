@@ -6,6 +6,7 @@ use std::time::Duration;
 use kvkeep_client::Call;
 use kvkeep_tests::cluster::Cluster;
 use kvkeep_tests::{Node, Options, rounds, seed};
+use kvkeep_waiting::eventually;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
@@ -24,7 +25,7 @@ pub async fn lose_clusters(options: &Options, seed: u64, rounds: u64) {
         let cluster = Cluster::start(3, options.clone());
         cluster.wait_for_voters(&[1, 2, 3]).await;
         let node = &cluster.nodes[dice.random_range(0..3)];
-        eventually(node, "all sessions are restored", async || ctl(node, "archive restore --all").0 == 0).await;
+        eventually("all sessions are restored", async || ctl(node, "archive restore --all").0 == 0).await;
         let ns = engine(node).await;
         for (prefix, blocks) in &acknowledged {
             let session = ns.sessions().get(&prefix.to_string(), &Call::default()).await.unwrap();
@@ -73,7 +74,7 @@ pub async fn lose_clusters(options: &Options, seed: u64, rounds: u64) {
             }
             acknowledged.values().sum::<u64>() >= enough
         };
-        eventually(node, "the archive acknowledges sessions", has_enough).await;
+        eventually("the archive acknowledges sessions", has_enough).await;
         // This kills the nodes, and deletes their folders.
         drop(cluster);
     }
@@ -93,7 +94,7 @@ async fn prune_spares_the_idle_sessions_of_a_lost_cluster() {
     let ns = engine(&old).await;
     session(&ns, "a", 1, 1).await;
     session(&ns, "b", 2, 1).await;
-    all_leave(&old, &ns).await;
+    all_leave(&ns).await;
     let listed = ask(&old, "archive list");
     let ids = [0, 1].map(|n| listed["archived_sessions"][n]["copy_id"].as_str().unwrap().to_owned());
     drop(old);

@@ -5,6 +5,7 @@ use std::fs;
 use kvkeep_client::Call;
 use kvkeep_core::ErrorKind as Refusal;
 use kvkeep_tests::{Node, Options};
+use kvkeep_waiting::eventually;
 
 use crate::idle::{RECORDS_LEAVE, all_leave, is_refused, large};
 use crate::support::*;
@@ -25,7 +26,7 @@ async fn a_second_cluster_only_reads_until_an_operator_takes_over() {
     let first = Node::start(patient_options(&vault));
     let ns = engine(&first).await;
     session(&ns, "a", 1, 2).await;
-    all_leave(&first, &ns).await;
+    all_leave(&ns).await;
     let second = Node::start(patient_options(&vault));
     reported(&second, "another cluster owns the archive").await;
     let other = engine(&second).await;
@@ -48,7 +49,7 @@ async fn a_second_cluster_only_reads_until_an_operator_takes_over() {
     reported(&first, "another cluster owns the archive").await;
     assert!(is_refused(&extend(&ns, "a", 9, 3..4).await, Refusal::Unavailable));
     extend(&other, "a", 1, 3..4).await.unwrap();
-    all_leave(&second, &other).await;
+    all_leave(&other).await;
     assert_eq!(copies(&second), ["a only_archived 4", "own only_archived 1"]);
 }
 
@@ -60,7 +61,7 @@ async fn of_two_servers_that_have_shared_a_released_archive_one_owns_it_and_both
     for prefix in [1, 2] {
         let mut node = Node::start(patient_options(&vault));
         session(&engine(&node).await, &prefix.to_string(), prefix, 2).await;
-        all_leave(&node, &engine(&node).await).await;
+        all_leave(&engine(&node).await).await;
         node.kill();
         // Release 0.3.0 writes neither.
         ["archive/owner", "archive/left"].iter().try_for_each(|path| fs::remove_dir_all(vault.path(path))).unwrap();
@@ -69,7 +70,7 @@ async fn of_two_servers_that_have_shared_a_released_archive_one_owns_it_and_both
     std::thread::scope(|threads| nodes.iter_mut().for_each(|node| drop(threads.spawn(|| node.restart()))));
     let have_agreed =
         async || matches!((&*role(&nodes[0]), &*role(&nodes[1])), ("owner", "reader") | ("reader", "owner"));
-    eventually(&nodes[0], "one owns the archive", have_agreed).await;
+    eventually("one owns the archive", have_agreed).await;
     for (node, prefix) in nodes.iter().flat_map(|node| [(node, 1), (node, 2)]) {
         assert_eq!(
             engine(node).await.sessions().tokens_all(&prefix.to_string(), &call).await.unwrap().ids,

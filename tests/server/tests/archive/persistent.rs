@@ -20,7 +20,7 @@ async fn a_session_stays_persistent_through_an_export_and_the_archive_and_its_de
     let node = Node::start(large(vault.options(), RECORDS_LEAVE));
     let ns = engine(&node).await;
     ask(&node, &format!("session import {}", file.display()));
-    all_leave(&node, &ns).await;
+    all_leave(&ns).await;
     ask(&node, "fsck --collect-garbage");
     let namespaces = ns.client().admin().namespaces(&patient()).await.unwrap();
     assert!(namespaces.iter().any(|namespace| namespace.blocks == 3), "{namespaces:?}");

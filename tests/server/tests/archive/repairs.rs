@@ -6,6 +6,7 @@ use kvkeep_client::Call;
 use kvkeep_client::sessions::OpenSession;
 use kvkeep_tests::cluster::Cluster;
 use kvkeep_tests::{Node, Options, drives};
+use kvkeep_waiting::eventually;
 
 use crate::support::*;
 
@@ -48,7 +49,7 @@ async fn the_server_repairs_durable_cached_forked_and_private_sessions_by_itself
 
     lose_disk(&mut node).await;
     let current = ["a current 10", "cached current 4", "fork current 7", "private current 4"];
-    eventually(&node, "all are repaired", async || copies(&node) == current && ctl(&node, "fsck").0 == 0).await;
+    eventually("all are repaired", async || copies(&node) == current && ctl(&node, "fsck").0 == 0).await;
     assert_eq!(ask(&node, "archive status")["written_bytes"], 0, "the repaired sessions continue their copies");
 
     node.kill();
@@ -80,7 +81,7 @@ async fn the_server_repairs_the_sessions_of_one_lost_drive() {
     drives::use_drives(&mut node, &[0, 2]);
     node.options_mut().arguments.push("--forget-lost-blocks".into());
     node.restart();
-    eventually(&node, "it is repaired", async || copies(&node) == ["a current 12"] && ctl(&node, "fsck").0 == 0).await;
+    eventually("it is repaired", async || copies(&node) == ["a current 12"] && ctl(&node, "fsck").0 == 0).await;
 
     node.kill();
     node.options_mut().sections.clear();
@@ -99,14 +100,14 @@ async fn a_crash_during_a_repair_leaves_no_durable_blocks_behind() {
     node.options_mut().environment = vec![("KVKEEP_FAILPOINT".into(), "session.append.applied".into())];
     // The repair can end the server before it is ready.
     if node.try_restart().is_ok() {
-        assert!((0..12).any(|_| node.has_ended()), "the repair has not begun");
+        node.wait_for_end("the repair begins");
         node.kill();
     }
     node.options_mut().environment.clear();
     node.restart();
-    eventually(&node, "it is repaired", async || ctl(&node, "fsck").0 == 0).await;
+    eventually("it is repaired", async || ctl(&node, "fsck").0 == 0).await;
     assert!(engine(&node).await.sessions().delete("a", &Call::default()).await.unwrap());
-    eventually(&node, "nothing is left", async || ask(&node, "fsck --collect-garbage")["durable_parts"] == 0).await;
+    eventually("nothing is left", async || ask(&node, "fsck --collect-garbage")["durable_parts"] == 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -125,7 +126,7 @@ async fn a_cluster_repairs_a_session_whose_replicas_have_all_lost_their_disks() 
         has_tokens(&ns, "a", 1, 10).await
             && ns.sessions().get("a", &Call::default()).await.is_ok_and(|session| session.replicas.len() >= 2)
     };
-    eventually(&cluster.nodes[0], "the session has its copies again", has_copies).await;
+    eventually("the session has its copies again", has_copies).await;
     vault.unmount();
     assert_eq!(ask(&cluster.nodes[0], "session restore a")["whole"], true);
     assert_session(&ns, "a", &[(1, 0..10)]).await;
@@ -173,7 +174,7 @@ async fn an_end_that_was_never_archived_is_reported_and_given_up_only_on_request
     }
     archived(&node).await;
     assert_eq!(copies(&node), ["by-archive current 11", "by-session current 11", "opened current 11"]);
-    eventually(&node, "the warnings end", async || ctl(&node, "archive status").0 == 0).await;
+    eventually("the warnings end", async || ctl(&node, "archive status").0 == 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -235,7 +236,7 @@ async fn a_fork_that_was_never_archived_is_repaired_from_the_copy_of_its_parent(
     node.restart();
 
     let ns = engine(&node).await;
-    eventually(&node, "the fork is repaired", async || has_tokens(&ns, "former", 1, 20).await).await;
+    eventually("the fork is repaired", async || has_tokens(&ns, "former", 1, 20).await).await;
     assert_session(&ns, "former", &[(1, 0..20)]).await;
 }
 
@@ -261,11 +262,11 @@ async fn an_end_is_given_up_only_after_every_replica_has_answered_that_it_lacks_
     let ns = engine(&cluster.nodes[0]).await;
     let open = async || ns.sessions().open("a", &durable(), &call).await.map(|(session, _)| session.blocks).ok();
     cluster.nodes[1].kill();
-    eventually(&cluster.nodes[0], "the session opens", async || open().await.is_some()).await;
+    eventually("the session opens", async || open().await.is_some()).await;
     assert_ne!(ctl(&cluster.nodes[0], "archive accept-loss a --yes").0, 0);
     assert_eq!(ns.sessions().get("a", &call).await.unwrap().blocks, 12);
     cluster.nodes[1].restart();
-    eventually(&cluster.nodes[0], "the end is given up", async || {
+    eventually("the end is given up", async || {
         ctl(&cluster.nodes[0], "archive accept-loss a --yes").0 == 0 && open().await == Some(10)
     })
     .await;

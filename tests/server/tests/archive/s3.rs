@@ -5,6 +5,7 @@ use kvkeep_core::MissReason;
 use kvkeep_tests::blocks::found;
 use kvkeep_tests::s3::{BUCKET, S3Fault, S3Server};
 use kvkeep_tests::{Node, Options, rounds, seed};
+use kvkeep_waiting::eventually;
 
 use crate::lost_cluster::lose_clusters;
 use crate::support::*;
@@ -53,7 +54,7 @@ async fn an_archive_that_hangs_or_fails_only_causes_misses_and_gets_everything_w
     });
     let ns = engine(&node).await;
     let prefix_blocks = async || ns.lookup(&LookupQuery::of(keys(1, 0..10)), &call).await.unwrap().prefix_blocks;
-    eventually(&node, "the blocks are found", async || prefix_blocks().await == 10).await;
+    eventually("the blocks are found", async || prefix_blocks().await == 10).await;
     ns.sessions().close("old", &patient()).await.unwrap();
     ns.sessions().open("new", &durable(), &call).await.unwrap();
     s3.set_faults(&[S3Fault::Hang]);
@@ -67,7 +68,7 @@ async fn an_archive_that_hangs_or_fails_only_causes_misses_and_gets_everything_w
     session(&ns, "new", 2, 10).await;
     assert!(ns.sessions().delete("old", &call).await.unwrap());
     assert_eq!(found(&ns, &keys(2, 0..10), BLOCK_BYTES).await, 10);
-    eventually(&node, "the problem is reported", async || ctl(&node, "archive status").0 == 1).await;
+    eventually("the problem is reported", async || ctl(&node, "archive status").0 == 1).await;
     let status = ctl(&node, "archive status").1;
     assert_eq!((&status["pending_sessions"], &status["pending_deletions"]), (&1.into(), &1.into()));
 
@@ -79,7 +80,7 @@ async fn an_archive_that_hangs_or_fails_only_causes_misses_and_gets_everything_w
         (1, &"new".into())
     );
     // An upload of the session before its append leaves an orphan for the grace time.
-    eventually(&node, "nothing is left over", async || ask(&node, "archive fsck --verify")["soon_deleted"] == 0).await;
+    eventually("nothing is left over", async || ask(&node, "archive fsck --verify")["soon_deleted"] == 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -8,6 +8,7 @@ use kvkeep_client::{Call, LookupQuery};
 use kvkeep_core::Durability;
 use kvkeep_tests::blocks::found;
 use kvkeep_tests::{Node, Options};
+use kvkeep_waiting::eventually;
 
 use crate::support::*;
 
@@ -31,7 +32,7 @@ async fn a_new_node_restores_a_session_with_its_properties_after_appends_and_a_t
     archived(&old).await;
     let written = ask(&old, "archive status")["written_bytes"].as_u64().unwrap();
     assert!(written < 1030 * BLOCK_BYTES as u64, "no block is uploaded twice: {written}");
-    eventually(&old, "the orphans are deleted", async || orphans.iter().all(|object| !object.exists())).await;
+    eventually("the orphans are deleted", async || orphans.iter().all(|object| !object.exists())).await;
     drop(old);
 
     // The session is larger than the queue for NVMe.
@@ -119,10 +120,8 @@ async fn deleted_and_expired_sessions_and_removed_namespaces_leave_no_object_alt
             .map(|s| s["blocks"].as_u64().unwrap())
             .collect::<Vec<_>>()
     };
-    eventually(&node, "only the three sessions have objects", async || {
-        blocks() == [0, 10, 10] && vault.files("").len() == 3
-    })
-    .await;
+    eventually("only the three sessions have objects", async || blocks() == [0, 10, 10] && vault.files("").len() == 3)
+        .await;
     assert_eq!(ns.sessions().list(&ListSessions::default(), 10, &call).await.unwrap().0.len(), 3);
     ask(&node, "archive fsck");
     drop(node);
@@ -153,7 +152,7 @@ async fn a_damaged_copy_is_reported_and_gives_the_blocks_before_the_damage_and_n
     let ns = engine(&new).await;
     let is_found =
         async || ns.lookup(&LookupQuery::of(keys(1, 0..10)), &Call::default()).await.unwrap().prefix_blocks == 10;
-    eventually(&new, "the blocks are found", is_found).await;
+    eventually("the blocks are found", is_found).await;
     assert_eq!(found(&ns, &keys(1, 0..10), BLOCK_BYTES).await, 5);
     assert_eq!(ctl(&new, "archive fsck --verify").0, 4);
     let refused = ns.sessions().open("a", &durable(), &Call::default()).await.unwrap_err();
@@ -190,7 +189,7 @@ async fn lost_torn_and_damaged_objects_are_uploaded_again() {
                 && !object.exists()
                 && ask(&node, "archive list")["archived_sessions"][0]["blocks"] == 20
         };
-        eventually(&node, damage, is_repaired).await;
+        eventually(damage, is_repaired).await;
     }
     let new = Node::start(vault.options());
     ask(&new, "archive restore --all");

@@ -5,7 +5,6 @@ use std::ops::Range;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kvkeep_client::sessions::{Append, OpenSession};
@@ -14,12 +13,11 @@ use kvkeep_core::Durability;
 use kvkeep_tests::blocks::{found, namespace, put_of};
 use kvkeep_tests::node::disk_folder;
 use kvkeep_tests::{Node, Options, layouts, payload};
+use kvkeep_waiting::{eventually, eventually_within, patience};
 use serde_json::Value;
 use tempfile::TempDir;
 
 pub const BLOCK_BYTES: usize = 40_000;
-/// Time limit for background work.
-const MAX_WAIT: Duration = Duration::from_secs(120);
 
 /// A folder with an archive and key files, which outlives the nodes.
 pub struct Vault(TempDir);
@@ -112,27 +110,16 @@ pub fn ask(node: &Node, args: &str) -> Value {
     result
 }
 
-pub async fn eventually(node: &Node, what: &str, mut is_true: impl AsyncFnMut() -> bool) {
-    let began = Instant::now();
-    while !is_true().await {
-        assert!(
-            began.elapsed() < MAX_WAIT,
-            "this did not happen: {what}\n{}\n{}",
-            ctl(node, "archive status").1,
-            node.log()
-        );
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-}
-
 /// Waits until the archive has all sessions of a node, and has deleted all that it must.
 pub async fn archived(node: &Node) {
     let client = node.client().await;
     let is_idle = async || {
         let status = client.admin().archive(&Call::default()).await.unwrap();
-        status.listed && status.pending_sessions + status.pending_deletions == 0
+        let is_idle = status.listed && status.pending_sessions + status.pending_deletions == 0;
+        if is_idle { Ok(()) } else { Err(status) }
     };
-    eventually(node, "everything is archived", is_idle).await;
+    // With faults of the storage, an upload can wait for several timeouts.
+    eventually_within(2 * patience(), "everything is archived", is_idle).await;
 }
 
 /// Returns id, state and number of blocks of each archived copy, in this order.
@@ -146,7 +133,11 @@ pub fn copies(node: &Node) -> Vec<String> {
 
 /// Waits until `archive status` reports a problem with this text.
 pub async fn reported(node: &Node, text: &str) {
-    eventually(node, text, async || ctl(node, "archive status").1["problems"].to_string().contains(text)).await;
+    eventually(text, async || {
+        let status = ctl(node, "archive status").1;
+        if status["problems"].to_string().contains(text) { Ok(()) } else { Err(status) }
+    })
+    .await;
 }
 
 pub async fn engine(node: &Node) -> Namespace {
@@ -172,7 +163,7 @@ pub fn token_ids(prefix: u64, blocks: Range<u64>) -> Vec<u32> {
 
 /// For calls that wait for many blocks on a disk, which other tests use too.
 pub fn patient() -> Call {
-    Call::default().within(Duration::from_secs(60))
+    Call::default().within(patience())
 }
 
 /// Puts blocks of a prefix.

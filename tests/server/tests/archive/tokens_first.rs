@@ -5,6 +5,7 @@ use std::ops::Range;
 use kvkeep_client::sessions::Append;
 use kvkeep_client::{Call, Namespace};
 use kvkeep_tests::{Node, Options, payload, rounds};
+use kvkeep_waiting::eventually;
 
 use crate::idle::{RECORDS_LEAVE, active, all_leave, large};
 use crate::support::*;
@@ -20,7 +21,7 @@ async fn say(ns: &Namespace, id: &str, range: Range<u64>) {
 
 async fn assert_text(node: &Node, id: &str, tokens: u64) {
     let sessions = engine(node).await.sessions();
-    eventually(node, "it returns", async || sessions.get(id, &patient()).await.is_ok()).await;
+    eventually("it returns", async || sessions.get(id, &patient()).await.is_ok()).await;
     assert!(sessions.tokens_all(id, &patient()).await.unwrap().ids == text(0..tokens), "the token ids of {id}");
 }
 
@@ -92,7 +93,7 @@ async fn token_ids_do_not_wait_for_blocks() {
     let admin = node.client().await.admin();
     let have_arrived =
         async || admin.archived_sessions(&call).await.unwrap().iter().map(|copy| copy.tokens).sum::<u64>() == 13_000;
-    eventually(&node, "all token ids are archived", have_arrived).await;
+    eventually("all token ids are archived", have_arrived).await;
     assert_eq!(ctl(&node, "archive status").1["pending_sessions"], 3);
     node.kill();
     node.options_mut().sections = vault.options().sections;
@@ -136,7 +137,7 @@ async fn the_settings_choose_the_sessions_whose_blocks_are_archived() {
         node.options_mut().sections += RECORDS_LEAVE;
         node.restart();
         let ns = engine(&node).await;
-        all_leave(&node, &ns).await;
+        all_leave(&ns).await;
         for ((id, turns, blocks), expected) in sessions.into_iter().zip(expected) {
             assert_eq!(ns.sessions().open(id, &durable(), &call).await.unwrap().0.blocks, expected, "{id}");
             assert_eq!(ns.sessions().tokens_all(id, &call).await.unwrap().ids, token_ids(blocks, 0..turns * blocks));

@@ -1,12 +1,11 @@
 //! The connections between nodes: they have a budget of their own, and are closed when they are not needed.
 
-use std::time::{Duration, Instant};
-
 use kvkeep_client::{Call, Client};
 use kvkeep_core::Durability;
 use kvkeep_tests::blocks::{found, namespace, store};
 use kvkeep_tests::cluster::Cluster;
 use kvkeep_tests::{Options, layouts, payload};
+use kvkeep_waiting::eventually;
 
 use crate::shared_cache::lookup_until;
 
@@ -42,9 +41,9 @@ async fn nodes_read_beyond_the_limit_for_clients_and_then_close_their_spare_conn
         assert_eq!(found(&reader, &keys, BYTES).await, BLOCKS, "prompt {prompt}");
     }
     println!("{} connections after the gets", node_connections(&holder).await);
-    let began = Instant::now();
-    while node_connections(&holder).await != READERS * READY {
-        assert!(began.elapsed() < Duration::from_secs(40), "{} are open", node_connections(&holder).await);
-        tokio::time::sleep(Duration::from_millis(200)).await;
-    }
+    eventually("the spare connections are closed", async || {
+        let open = node_connections(&holder).await;
+        if open == READERS * READY { Ok(()) } else { Err(open) }
+    })
+    .await;
 }

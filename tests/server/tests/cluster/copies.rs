@@ -1,13 +1,12 @@
 //! An acknowledged append has `cluster.copies` copies of the whole session, far apart, whichever node is late, full or lost.
 
-use std::time::{Duration, Instant};
-
 use kvkeep_client::sessions::{Append, Appended, OpenSession};
 use kvkeep_client::{Call, ErrorKind, LookupQuery, Namespace, PartOutcome};
 use kvkeep_core::Durability;
 use kvkeep_tests::blocks::{found, put_of, store};
 use kvkeep_tests::cluster::Cluster;
 use kvkeep_tests::{Node, Options, payload};
+use kvkeep_waiting::eventually;
 
 use super::durable::{BLOCKS, BYTES, check, create, id, keys_of, namespace_on, wait_for_replicas};
 
@@ -60,11 +59,7 @@ async fn a_node_that_was_late_for_a_lookup_gets_its_copy() {
     store(&second, &query.keys, BYTES, Durability::Cached).await;
     let prefix = async || first.lookup(&query, &Call::default()).await.unwrap().prefix_blocks;
     for n in 0..5 {
-        let began = Instant::now();
-        while prefix().await == 0 {
-            assert!(began.elapsed() < Duration::from_secs(30), "the prefix is never found on the other node");
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
+        eventually("the prefix is found on the other node", async || prefix().await > 0).await;
         cluster.nodes[1].pause();
         assert_eq!(prefix().await, 0);
         cluster.nodes[1].resume();

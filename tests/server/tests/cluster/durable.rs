@@ -1,6 +1,6 @@
 //! Durable sessions are stored on two nodes. They survive lost disks, and the cluster restores lost copies.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use kvkeep_client::sessions::{Append, OpenSession, Restore};
@@ -9,6 +9,7 @@ use kvkeep_core::Durability;
 use kvkeep_tests::blocks::{found, namespace, store};
 use kvkeep_tests::cluster::Cluster;
 use kvkeep_tests::{Node, Options, drives, layouts, payload};
+use kvkeep_waiting::{eventually, patience};
 
 pub(super) const BYTES: usize = 20_000;
 const SESSIONS: usize = 12;
@@ -51,17 +52,13 @@ pub(super) async fn check(ns: &Namespace, n: usize) {
 
 /// Waits until all sessions are complete on these two nodes.
 pub(super) async fn wait_for_replicas(ns: &Namespace, sessions: usize, nodes: &[u64]) {
-    let began = Instant::now();
     for n in 0..sessions {
-        loop {
+        eventually(&format!("{} is on the nodes {nodes:?}", id(n)), async || {
             let mut replicas = ns.sessions().get(&id(n), &Call::default()).await.unwrap().replicas;
             replicas.sort_unstable();
-            if replicas == nodes {
-                break;
-            }
-            assert!(began.elapsed() < Duration::from_secs(60), "{} is on the nodes {replicas:?}", id(n));
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+            if replicas == nodes { Ok(()) } else { Err(replicas) }
+        })
+        .await;
     }
 }
 
@@ -105,18 +102,17 @@ async fn a_running_node_that_loses_a_drive_copies_its_sessions_to_the_other_driv
     node.terminate().await;
     node.restart();
     drives::lose(node, 1);
-    let (ns, began) = (namespace_on(node).await, Instant::now());
+    let ns = namespace_on(node).await;
     // Only a read shows that a drive is lost.
     for n in 0..SESSIONS {
         found(&ns, &keys_of(n), BYTES).await;
     }
     let (client, call) = (node.client().await, Call::default());
-    while client.stats(&call).await.unwrap().counters["kvkeep_repaired_bytes_total"] == 0
-        || client.admin().node(2, &call).await.unwrap().incomplete_sessions > 0
-    {
-        assert!(began.elapsed() < Duration::from_secs(60), "{}", node.log());
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    eventually("the sessions are repaired", async || {
+        client.stats(&call).await.unwrap().counters["kvkeep_repaired_bytes_total"] > 0
+            && client.admin().node(2, &call).await.unwrap().incomplete_sessions == 0
+    })
+    .await;
     wait_for_replicas(&ns, SESSIONS, &[1, 2]).await;
     cluster.nodes[0].kill();
     for n in 0..SESSIONS {
@@ -139,7 +135,7 @@ async fn a_returning_node_takes_what_it_missed() {
     let more = payload::prefix(100, 4);
     store(&first, &more, BYTES, Durability::Cached).await;
     let append = Append { from_block: BLOCKS as u64, keys: more.clone(), ..Append::default() };
-    let call = Call { deadline: Some(Duration::from_secs(20)), ..Call::default() };
+    let call = Call::default().within(patience());
     let appended = first.sessions().append(&id(0), &append, &call).await.unwrap();
     assert_eq!(appended.blocks, BLOCKS as u64 + 4);
     cluster.nodes[other].restart();
@@ -167,12 +163,8 @@ async fn a_repair_is_not_charged_for_the_gets_of_clients() {
     cluster.add();
     let (second, client) = (namespace_on(&cluster.nodes[1]).await, cluster.nodes[1].client().await);
     let gets = async {
-        let began = Instant::now();
         for keys in &prefixes {
-            while found(&second, keys, BYTES).await == 0 {
-                assert!(began.elapsed() < Duration::from_secs(60), "a block is never found on the other node");
-                tokio::time::sleep(Duration::from_millis(10)).await;
-            }
+            eventually("a block is found on the other node", async || found(&second, keys, BYTES).await > 0).await;
         }
     };
     tokio::join!(gets, wait_for_replicas(&first, SESSIONS, &[1, 2]));
@@ -191,11 +183,8 @@ async fn a_drained_node_can_be_removed_without_a_loss() {
     for n in 0..SESSIONS {
         create(&third, n).await;
     }
-    let (client, began) = (cluster.nodes[0].client().await, Instant::now());
-    while client.admin().drain_node(3, false, &call).await.unwrap() > 0 {
-        assert!(began.elapsed() < Duration::from_secs(60));
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    let client = cluster.nodes[0].client().await;
+    eventually("the node is drained", async || client.admin().drain_node(3, false, &call).await.unwrap() == 0).await;
     assert_eq!(client.admin().nodes(&call).await.unwrap()[2].state, "draining");
     client.admin().remove_node(3, &call).await.unwrap();
     drop(cluster.nodes.remove(2));

@@ -1,6 +1,6 @@
 //! Clients and votes leave a node that is dead or silent.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use kvkeep_client::sessions::OpenSession;
 use kvkeep_client::{Call, Client, ErrorKind};
@@ -8,6 +8,7 @@ use kvkeep_core::Durability;
 use kvkeep_tests::blocks::{namespace, store};
 use kvkeep_tests::cluster::Cluster;
 use kvkeep_tests::{Node, Options, layouts, payload};
+use kvkeep_waiting::{eventually, stretched};
 
 use super::durable::{BYTES, check, create, namespace_on};
 use super::shared_cache::lookup_until;
@@ -20,11 +21,10 @@ async fn client_of(nodes: &[&Node]) -> Client {
 
 /// Waits until the calls of a client reach the node with this name.
 async fn wait_for_node(client: &Client, name: &str) {
-    let began = Instant::now();
-    while client.release(&[], &[], &Call::default()).await.is_err() || client.hello().node != name {
-        assert!(began.elapsed() < Duration::from_secs(30), "the client stays with {}", client.hello().node);
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    eventually(&format!("the client reaches {name}"), async || {
+        client.release(&[], &[], &Call::default()).await.is_ok() && client.hello().node == name
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -42,7 +42,7 @@ async fn a_client_leaves_a_silent_or_dead_node_and_returns_to_the_first_one() {
         } else {
             cluster.nodes[2].pause()
         }
-        let patient = Call::default().within(Duration::from_secs(30));
+        let patient = Call::default().within(stretched(Duration::from_secs(30)));
         client.stats(&patient).await.expect("a call that the first node does not answer continues on the second one");
         wait_for_node(&client, "node-2").await;
         lookup_until(&ns, &keys, 8).await;
@@ -82,10 +82,10 @@ async fn the_vote_of_a_lost_node_moves_so_that_a_second_one_can_be_lost() {
     let first = namespace_on(&cluster.nodes[0]).await;
     cluster.nodes[1].kill();
     // The second node may have been the leader.
-    let began = Instant::now();
-    while first.sessions().open("probe", &OpenSession::default(), &Call::default()).await.is_err() {
-        assert!(began.elapsed() < Duration::from_secs(30), "there is no majority");
-    }
+    eventually("there is a majority", async || {
+        first.sessions().open("probe", &OpenSession::default(), &Call::default()).await.is_ok()
+    })
+    .await;
     assert_eq!(create(&first, 0).await, 2);
     check(&first, 0).await;
 }

@@ -1,6 +1,6 @@
 //! Neither the removal of the wrong node nor a pod in a crash loop costs a session or the majority.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use kvkeep_client::sessions::Append;
 use kvkeep_client::{Call, Client};
@@ -10,6 +10,7 @@ use kvkeep_proto::v1::envelope::Message;
 use kvkeep_proto::v1::node_hello::{Join, Purpose};
 use kvkeep_tests::cluster::{Cluster, argument};
 use kvkeep_tests::{Node, Options};
+use kvkeep_waiting::eventually;
 
 use super::durable::{check, create, id, namespace_on, wait_for_replicas};
 use super::strangers::{connect, wait_for_warning};
@@ -191,11 +192,14 @@ async fn in_a_full_cluster_a_new_node_takes_the_place_of_one_that_is_gone_and_ha
     for join_number in 5..=MAX_MEMBERS as u64 {
         assert_eq!(ask_to_join(&cluster.nodes[0], join_number).await, Ok(join_number));
     }
-    let began = Instant::now();
-    while let Err(refusal) = ask_to_join(&cluster.nodes[0], 100).await {
-        assert!(refusal.contains("maximum number of nodes") && began.elapsed() < Duration::from_secs(30), "{refusal}");
-        tokio::time::sleep(Duration::from_millis(200)).await;
-    }
+    eventually("the node may join", async || {
+        let joined = ask_to_join(&cluster.nodes[0], 100).await;
+        if let Err(refusal) = &joined {
+            assert!(refusal.contains("maximum number of nodes"), "{refusal}");
+        }
+        joined
+    })
+    .await;
     cluster.nodes[0].terminate().await;
     cluster.nodes[0].restart();
     let nodes = cluster.nodes[0].client().await.admin().nodes(&Call::default()).await.unwrap();

@@ -9,6 +9,7 @@ use kvkeep_core::Durability;
 use kvkeep_tests::blocks::{found, namespace, store};
 use kvkeep_tests::cluster::Cluster;
 use kvkeep_tests::{Node, Options, layouts, payload};
+use kvkeep_waiting::eventually;
 
 const BYTES: usize = 20_000;
 
@@ -30,15 +31,12 @@ async fn append(ns: &Namespace, id: &str, from: usize, keys: &[Bytes]) -> kvkeep
 
 /// Restores a session until this many of its blocks are usable. Other nodes are a moment behind.
 async fn restore(ns: &Namespace, id: &str, blocks: u64) {
-    let (call, began) = (Call::default(), Instant::now());
-    loop {
+    let call = Call::default();
+    eventually(&format!("{blocks} blocks of {id} are usable"), async || {
         let restored = ns.sessions().restore(id, &Restore::default(), &call).await.unwrap().finish().await.unwrap();
-        if restored.usable_blocks == blocks {
-            return;
-        }
-        assert!(began.elapsed() < Duration::from_secs(20), "{restored:?}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+        if restored.usable_blocks == blocks { Ok(()) } else { Err(restored) }
+    })
+    .await;
 }
 
 #[tokio::test]

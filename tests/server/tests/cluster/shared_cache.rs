@@ -9,21 +9,18 @@ use kvkeep_tests::blocks::{found, namespace, store};
 use kvkeep_tests::cluster::Cluster;
 use kvkeep_tests::collector::Collector;
 use kvkeep_tests::{Node, Options, layouts, payload};
+use kvkeep_waiting::{eventually, patience};
 
 const BYTES: usize = 40_000;
 
 /// Looks a prefix up until it has this many blocks.
 pub async fn lookup_until(ns: &Namespace, keys: &[Bytes], blocks: u32) -> CachedPrefix {
-    let began = Instant::now();
-    loop {
-        let query = LookupQuery { statuses: true, ..LookupQuery::of(keys.to_vec()) }.leased(Duration::from_secs(10));
+    let query = LookupQuery { statuses: true, ..LookupQuery::of(keys.to_vec()) }.leased(Duration::from_secs(10));
+    eventually(&format!("the prefix has {blocks} blocks"), async || {
         let found = ns.lookup(&query, &Call::default()).await.unwrap();
-        if found.prefix_blocks == blocks {
-            return found;
-        }
-        assert!(began.elapsed() < Duration::from_secs(20), "{} of {blocks} blocks: {found:?}", found.prefix_blocks);
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+        if found.prefix_blocks == blocks { Ok(found) } else { Err(found) }
+    })
+    .await
 }
 
 #[tokio::test]
@@ -58,10 +55,8 @@ async fn a_prompt_of_a_million_tokens_is_found_on_another_node() {
     let (keys, layout) = (payload::prefix(1, 62_500), layouts::plain(1024));
     let holder = namespace(&cluster.nodes[0].client().await, &layout).await;
     // On a busy machine, a debug build needs more than the default deadline for so many blocks.
-    let (put, patient) = (
-        kvkeep_tests::blocks::put_of(&keys, 1024, Durability::Cached),
-        Call::default().within(Duration::from_secs(120)),
-    );
+    let (put, patient) =
+        (kvkeep_tests::blocks::put_of(&keys, 1024, Durability::Cached), Call::default().within(patience()));
     assert!(holder.put(&put, &patient).await.unwrap().iter().all(kvkeep_client::PartOutcome::is_kept));
     let ns = namespace(&cluster.nodes[1].client().await, &layout).await;
     assert_eq!(lookup_until(&ns, &keys, 62_500).await.tiers[62_499], Some(Tier::Remote));

@@ -10,6 +10,7 @@ use kvkeep_tests::blocks::{namespace, put_of, store};
 use kvkeep_tests::cluster::Cluster;
 use kvkeep_tests::node::Node;
 use kvkeep_tests::{Options, layouts, payload};
+use kvkeep_waiting::eventually;
 
 const BLOCK_BYTES: usize = 40_000;
 /// Blocks of a prefix: 1,024 tokens, 2.5 MB.
@@ -67,14 +68,14 @@ async fn fill_slowly(node: &Node, engine: &Namespace, prefixes: Range<u64>) {
     for n in prefixes {
         fill(engine, n..n + 1).await;
         let mut before = offers().await;
-        loop {
+        eventually("the transfers come to rest", async || {
             tokio::time::sleep(SETTLED).await;
             let now = offers().await;
-            if now == before && now.1 == 0 {
-                break;
-            }
+            let is_at_rest = now == before && now.1 == 0;
             before = now;
-        }
+            is_at_rest
+        })
+        .await;
     }
 }
 
@@ -159,18 +160,13 @@ async fn a_host_without_nvme_spills_early_and_the_storage_node_writes_all_of_it(
     let host = engine(&cluster.nodes[0]).await;
     fill(&host, 0..18).await;
     let client = storage.client().await;
-    let began = Instant::now();
-    loop {
+    let counters = eventually("blocks are spilled and written", async || {
         let counters = client.stats(&Call::default()).await.unwrap().counters;
-        if counters["kvkeep_spill_received_bytes_total"] > 0
-            && counters["kvkeep_spill_transfers"] + counters["kvkeep_dirty_bytes"] == 0
-        {
-            assert_eq!(counters["kvkeep_write_behind_dropped_total"], 0);
-            break;
-        }
-        assert!(began.elapsed() < Duration::from_secs(30), "nothing was spilled");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+        let is_idle = counters["kvkeep_spill_transfers"] + counters["kvkeep_dirty_bytes"] == 0;
+        if counters["kvkeep_spill_received_bytes_total"] > 0 && is_idle { Ok(counters) } else { Err(counters) }
+    })
+    .await;
+    assert_eq!(counters["kvkeep_write_behind_dropped_total"], 0);
     cluster.nodes.push(storage);
     let reader = engine(&cluster.nodes[1]).await;
     cluster.nodes[0].kill();

@@ -1,7 +1,7 @@
 //! A prefix is found wherever the lookup begins and however its pieces are spread. A conversation takes the space of one copy.
 
 use std::ops::Range;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use kvkeep_client::{Call, GetItem, LookupQuery, Namespace, Put, Retention};
@@ -9,6 +9,7 @@ use kvkeep_core::{Durability, MissReason};
 use kvkeep_tests::blocks::{found, namespace, put_of};
 use kvkeep_tests::cluster::Cluster;
 use kvkeep_tests::{Node, Options, layouts, payload};
+use kvkeep_waiting::eventually;
 
 use super::shared_cache::lookup_until;
 
@@ -47,11 +48,11 @@ pub(super) async fn counter(node: &Node, name: &str) -> u64 {
 }
 
 pub(super) async fn wait_for(node: &Node, name: &str, is_done: impl Fn(u64) -> bool) {
-    let began = Instant::now();
-    while !is_done(counter(node, name).await) {
-        assert!(began.elapsed() < Duration::from_secs(30), "{name} is {}", counter(node, name).await);
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    eventually(name, async || {
+        let value = counter(node, name).await;
+        if is_done(value) { Ok(()) } else { Err(value) }
+    })
+    .await;
 }
 
 /// With the small limit, the nodes advertise only one block in 32.

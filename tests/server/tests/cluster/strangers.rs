@@ -2,7 +2,7 @@
 
 use std::path::Path;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use kvkeep_client::{Call, LookupQuery};
 use kvkeep_core::{Durability, InstanceId};
@@ -11,6 +11,7 @@ use kvkeep_proto::v1::envelope::Message;
 use kvkeep_tests::blocks::{found, namespace, store};
 use kvkeep_tests::cluster::{Cluster, argument};
 use kvkeep_tests::{Node, Options, certificate, layouts, payload, raw, skipped};
+use kvkeep_waiting::{eventually, patience};
 use kvkeep_wire::calls::CallConnection;
 use kvkeep_wire::reader::FrameReader;
 use kvkeep_wire::stream;
@@ -24,15 +25,12 @@ pub(super) fn copy(from: &Path, to: &Path) {
 
 /// Waits until a node warns of this.
 pub(super) async fn wait_for_warning(node: &Node, text: &str) {
-    let (client, began) = (node.client().await, Instant::now());
-    loop {
+    let client = node.client().await;
+    eventually(&format!("the node warns of {text:?}"), async || {
         let warnings = client.admin().status(&Call::default()).await.unwrap().warnings;
-        if warnings.iter().any(|warning| warning.contains(text)) {
-            return;
-        }
-        assert!(began.elapsed() < Duration::from_secs(20), "{warnings:?}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+        if warnings.iter().any(|warning| warning.contains(text)) { Ok(()) } else { Err(warnings) }
+    })
+    .await;
 }
 
 /// A second process with the data folder of a node would have its votes, too.
@@ -127,10 +125,8 @@ async fn a_node_with_an_empty_disk_copies_its_sessions_and_is_not_asked_for_old_
     replicas.sort_unstable();
     let prefix = payload::prefix(77, 40);
     store(&third, &prefix, BYTES, Durability::Cached).await;
-    let (query, began) = (LookupQuery::of(prefix), Instant::now());
-    while first.lookup(&query, &call).await.unwrap().prefix_blocks < 40 {
-        assert!(began.elapsed() < Duration::from_secs(20));
-    }
+    let query = LookupQuery::of(prefix);
+    eventually("the prefix is found", async || first.lookup(&query, &call).await.unwrap().prefix_blocks >= 40).await;
 
     let node = &mut cluster.nodes[2];
     node.terminate().await;
@@ -148,13 +144,13 @@ async fn a_node_with_an_empty_disk_copies_its_sessions_and_is_not_asked_for_old_
     }
     assert_eq!(asked().await, before, "the node was asked for a prefix that it does not have any more");
 
-    let (third, began) = (namespace_on(&cluster.nodes[2]).await, Instant::now());
-    while cluster.nodes[2].client().await.admin().node(3, &call).await.unwrap().incomplete_sessions > 0
-        || cluster.nodes[2].client().await.stats(&call).await.unwrap().counters["kvkeep_completed_replicas_total"] == 0
-    {
-        assert!(began.elapsed() < Duration::from_secs(30));
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    let third = namespace_on(&cluster.nodes[2]).await;
+    eventually("the replicas are complete", async || {
+        let client = cluster.nodes[2].client().await;
+        client.admin().node(3, &call).await.unwrap().incomplete_sessions == 0
+            && client.stats(&call).await.unwrap().counters["kvkeep_completed_replicas_total"] > 0
+    })
+    .await;
     wait_for_replicas(&third, 1, &replicas).await;
     cluster.nodes[..2].iter_mut().for_each(Node::kill);
     assert_eq!(found(&third, &keys_of(0), BYTES).await, BLOCKS);
@@ -194,7 +190,7 @@ async fn a_node_with_an_older_catalogue_keeps_newer_blocks() {
 
 pub(super) async fn connect(address: &str) -> CallConnection {
     let (read, write) = stream::tcp(tokio::net::TcpStream::connect(address).await.unwrap());
-    CallConnection::new(FrameReader::new(read), write, Duration::from_secs(5))
+    CallConnection::new(FrameReader::new(read), write, patience())
 }
 
 /// An older node would apply no further changes after the first quota.
@@ -205,10 +201,10 @@ async fn a_quota_is_refused_while_an_old_node_is_connected_and_else_reaches_all_
     let (first, second) = (cluster.nodes[0].client().await.admin(), cluster.nodes[1].client().await.admin());
     let call = Call::default();
     second.set_quota("acme", Some(1 << 30), None, &call).await.unwrap();
-    let began = Instant::now();
-    while first.tenants(&call).await.unwrap().iter().all(|t| (&t.name[..], t.dram_quota_bytes) != ("acme", 1 << 30)) {
-        assert!(began.elapsed() < Duration::from_secs(20));
-    }
+    eventually("the other node has the quota", async || {
+        first.tenants(&call).await.unwrap().iter().any(|t| (&t.name[..], t.dram_quota_bytes) == ("acme", 1 << 30))
+    })
+    .await;
     // The hello of an old node does not name its version of the catalogue.
     let old = v1::NodeHello {
         major: 1,
@@ -219,15 +215,12 @@ async fn a_quota_is_refused_while_an_old_node_is_connected_and_else_reaches_all_
         ..Default::default()
     };
     // A node answers a hello before it counts the sender as heard.
-    let began = Instant::now();
-    let error = loop {
+    let error = eventually("the quota is refused", async || {
         let mut connection = connect(&argument(&cluster.nodes[0], "--nodes-listen")).await;
         connection.call(Message::NodeHello(old.clone())).await.unwrap();
-        if let Err(error) = first.set_quota("acme", Some(2 << 30), None, &call).await {
-            break error.to_string();
-        }
-        assert!(began.elapsed() < Duration::from_secs(20), "the quota is still accepted");
-    };
+        first.set_quota("acme", Some(2 << 30), None, &call).await.err().map(|error| error.to_string())
+    })
+    .await;
     assert!(error.contains("older version") && error.contains("node=9"), "{error}");
 }
 

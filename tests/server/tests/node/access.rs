@@ -3,7 +3,6 @@
 use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
-use std::time::{Duration, Instant};
 
 use kvkeep_client::sessions::OpenSession;
 use kvkeep_client::{Call, Client, ClientConfig, Watch};
@@ -15,6 +14,7 @@ use kvkeep_proto::v1::envelope::Message;
 use kvkeep_tests::node::{address_to_keep, binary};
 use kvkeep_tests::raw_block::RawBlock;
 use kvkeep_tests::{Node, Options, certificate, layouts, payload, raw, skipped};
+use kvkeep_waiting::{eventually, in_time, patience};
 use kvkeep_wire::stream;
 use prost::Message as _;
 use tokio::io::AsyncReadExt as _;
@@ -25,8 +25,6 @@ pub const READER: &str = "reader-0123456789abcdef";
 pub const WRITER: &str = "writer-0123456789abcdef";
 pub const ROOT: &str = "root-0123456789abcdef";
 pub const SCRAPER: &str = "scraper-0123456789abcdef";
-/// Time limit for a change to be used.
-pub const MAX_RELOAD: Duration = Duration::from_secs(30);
 
 /// The role that each call of the API needs. `Hello` authenticates the client.
 const ROLES: [(Role, &[&str]); 3] = [
@@ -127,15 +125,6 @@ async fn block(node: &Node, token: &str) -> RawBlock {
     block
 }
 
-/// Waits until the condition is true.
-pub async fn until(what: &str, condition: impl AsyncFn() -> bool) {
-    let since = Instant::now();
-    while !condition().await {
-        assert!(since.elapsed() < MAX_RELOAD, "{what}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-}
-
 /// Runs `kvkeepctl token` on the tokens file of a node. Returns what it prints.
 pub fn token(node: &Node, arguments: &[&str]) -> String {
     let mut command = Command::new(binary("kvkeepctl"));
@@ -209,7 +198,7 @@ async fn a_client_with_the_role_read_loads_blocks_and_changes_nothing() {
 async fn a_removed_token_ends_its_connections_and_no_others() {
     let node = Node::start(options());
     let new = token(&node, &["create", "acme"]);
-    until("a new token is accepted", async || {
+    eventually("a new token is accepted", async || {
         let config = ClientConfig { token: Some(new.clone()), ..super::patient(node.endpoint()) };
         Client::connect(config).await.is_ok()
     })
@@ -222,7 +211,7 @@ async fn a_removed_token_ends_its_connections_and_no_others() {
     token(&node, &["remove", &TokenHash::of(new.as_bytes()).id()]);
     assert!(removed.is_closed().await, "a connection of the block protocol");
     let end = async { while events.next_batch().await.is_some_and(|batch| batch.is_ok()) {} };
-    tokio::time::timeout(MAX_RELOAD, end).await.expect("a connection of gRPC ends");
+    in_time("a connection of gRPC ends", end).await;
     let config = ClientConfig { token: Some(new.clone()), ..super::patient(node.endpoint()) };
     super::is_refused(Client::connect(config).await, ErrorKind::Denied);
     assert!(other.call(Message::Lookup(v1::LookupRequest::default())).await.is_ok(), "the other token is unchanged");
@@ -237,12 +226,13 @@ async fn a_damaged_tokens_file_changes_nothing_and_is_reported() {
     let good = fs::read_to_string(node.beside("tokens")).unwrap();
     for damage in ["", "acme short\n"] {
         fs::write(node.beside("tokens"), damage).unwrap();
-        until("the damage is reported", async || warnings().await.iter().any(|w| w.contains("auth.tokens_file"))).await;
+        eventually("the damage is reported", async || warnings().await.iter().any(|w| w.contains("auth.tokens_file")))
+            .await;
         let stats = root.stats(&Call::default()).await.unwrap();
         assert_eq!(stats.counters["kvkeep_reload_failures"], 1);
         client(&node, WRITER).await;
         fs::write(node.beside("tokens"), &good).unwrap();
-        until("the repair is seen", async || warnings().await.is_empty()).await;
+        eventually("the repair is seen", async || warnings().await.is_empty()).await;
     }
 }
 
@@ -270,7 +260,7 @@ async fn a_new_certificate_is_used_while_clients_work() {
     let (ns, keys) = (super::namespace(&old, &layouts::plain(4096)).await, payload::prefix(1, 4));
     super::store(&ns, &keys, 4096, Durability::Cached).await;
     assert!(certificate(&cert, &key));
-    until("the new certificate is used", async || {
+    eventually("the new certificate is used", async || {
         assert_eq!(super::found(&ns, &keys, 4096).await, 4, "an open connection continues");
         connect(cert.clone()).await.is_ok()
     })
@@ -298,7 +288,7 @@ async fn a_certificate_that_is_not_valid_yet_does_not_replace_a_valid_one() {
           -startdate 21000101000000Z -enddate 21010101000000Z -out "$1""#;
     let made = Command::new("sh").args(["-ec", script, "sh"]).args([&cert, &key]).current_dir(folder.path()).output();
     assert!(made.as_ref().is_ok_and(|made| made.status.success()), "{made:?}");
-    until("the status has a warning", async || {
+    eventually("the status has a warning", async || {
         let endpoint = format!("https://{}", node.endpoint());
         let config = ClientConfig { token: Some(ROOT.into()), ca_file: Some(old.clone()), ..super::patient(endpoint) };
         let status = Client::connect(config).await.unwrap().admin().status(&Call::default()).await.unwrap();
@@ -413,7 +403,8 @@ async fn the_audit_log_has_who_changed_what_and_no_token() {
         let is_entry = |line: &str| line.contains(" audit: ") && parts.iter().all(|part| line.contains(part));
         assert!(log().lines().any(is_entry), "{parts:?}\n{}", log());
     }
-    until("the new tokens are in the log", async || log().contains(r#"call="Reload" object="auth.tokens_file"#)).await;
+    eventually("the new tokens are in the log", async || log().contains(r#"call="Reload" object="auth.tokens_file"#))
+        .await;
     for secret in [WRITER, ROOT, wrong] {
         assert!(!log().contains(secret));
     }
@@ -426,7 +417,7 @@ async fn an_engine_lists_only_its_own_tenant_even_with_the_role_admin() {
     writer.register_namespace("of-acme", &layouts::plain(4096), "w").await.unwrap();
     root.register_namespace("of-ops", &layouts::plain(4096), "w").await.unwrap();
     for (client, own) in [(client(&node, READER).await, "of-acme"), (root, "of-ops")] {
-        let listed = kvkeep_client::engine::namespaces(client.config(), MAX_RELOAD).unwrap();
+        let listed = kvkeep_client::engine::namespaces(client.config(), patience()).unwrap();
         assert_eq!(listed.iter().map(|n| n.name.as_str()).collect::<Vec<_>>(), [own]);
     }
 }

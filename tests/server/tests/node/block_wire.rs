@@ -2,7 +2,6 @@
 //! other clients must not notice it.
 
 use std::os::fd::{AsFd as _, OwnedFd};
-use std::time::Duration;
 
 use bytes::Bytes;
 use kvkeep_client::convert;
@@ -12,6 +11,7 @@ use kvkeep_proto::v1::Envelope;
 use kvkeep_proto::v1::envelope::Message;
 use kvkeep_tests::raw_block::{RawBlock, register};
 use kvkeep_tests::{Node, Options, layouts, leaks, payload, seed};
+use kvkeep_waiting::in_time;
 use rand::rngs::StdRng;
 use rand::{Rng as _, RngCore as _, SeedableRng as _};
 use rustix::fs::{FallocateFlags, MemfdFlags, SealFlags};
@@ -95,7 +95,7 @@ async fn garbage_closes_its_connection_and_nothing_else() {
     }
     assert_eq!(super::found(&ns, &keys, BYTES).await, 4);
     leaks::nothing_is_held(&client).await;
-    leaks::eventually(&client, "violations are counted", |s| s.counters["kvkeep_block_violations_total"] > 5).await;
+    leaks::wait_for_stats(&client, "violations are counted", |s| s.counters["kvkeep_block_violations_total"] > 5).await;
 }
 
 #[tokio::test]
@@ -194,7 +194,7 @@ async fn only_memory_is_a_region() {
     block.send(Message::Touch(v1::TouchRequest::default()), &[], Some(good.as_fd())).await.unwrap();
     assert!(block.is_closed().await);
     drop((block, tcp));
-    leaks::eventually(&client, "regions end with their instance", |s| s.counters["kvkeep_regions"] == 0).await;
+    leaks::wait_for_stats(&client, "regions end with their instance", |s| s.counters["kvkeep_regions"] == 0).await;
 }
 
 /// A region must still work after its descriptor is closed. If its memory is truncated, calls must miss or fail, and the
@@ -306,7 +306,7 @@ async fn a_writer_that_stops_in_the_middle_of_a_frame_holds_nothing_for_long() {
     kvkeep_wire::frame::encode(&write, BYTES, &mut head);
     block.bytes(&head).await.unwrap();
     block.bytes(&vec![7; BYTES / 2]).await.unwrap();
-    leaks::eventually(&client, "the server is reading the frame", |s| s.reservations == 1).await;
+    leaks::wait_for_stats(&client, "the server is reading the frame", |s| s.reservations == 1).await;
     assert!(block.is_closed().await, "the server must close the connection of an incomplete frame");
     leaks::nothing_is_held(&client).await;
     assert_eq!(super::found(&ns, std::slice::from_ref(&key), BYTES).await, 0);
@@ -329,7 +329,7 @@ async fn a_cancelled_get_is_answered() {
     block.send(Message::Cancel(v1::CancelRequest { call, request_id: Bytes::new() }), &[], None).await.unwrap();
     let mut cancelled = 0;
     loop {
-        let envelope = tokio::time::timeout(Duration::from_secs(30), block.next()).await.unwrap().unwrap();
+        let envelope = in_time("the next reply", block.next()).await.unwrap();
         if let Some(Message::GetReply(reply)) = &envelope.message {
             cancelled += u32::from(reply.reason == v1::MissReason::Cancelled as i32);
         }

@@ -8,6 +8,7 @@ use kvkeep_core::{Durability, Tier};
 use kvkeep_proto::v1;
 use kvkeep_tests::raw::{self, Raw};
 use kvkeep_tests::{Node, Options, layouts, leaks, payload};
+use kvkeep_waiting::{in_time, patience};
 
 const MIB: u64 = 1 << 20;
 
@@ -40,7 +41,7 @@ async fn of_8192_reserves_of_1_mib_on_a_small_arena_a_prefix_is_granted_and_noth
     let mut other = Raw::connect(&node).await;
     let more = payload::prefix(2, 1);
     let refused = other.reserve(handle, &more, MIB);
-    let refused = tokio::time::timeout(Duration::from_secs(60), refused).await.expect("the server replies").unwrap();
+    let refused = in_time("the server replies", refused).await.unwrap();
     match &refused.answers[0].answer {
         Some(v1::part_answer::Answer::Refused(detail)) => {
             assert!(["throttled", "full"].contains(&detail.kind.as_str()) && detail.retry_after_ms > 0, "{detail:?}");
@@ -144,7 +145,7 @@ async fn a_working_set_of_ten_times_dram_is_kept_whole() {
     for prefix in 0..80 {
         let put = super::put_of(&payload::prefix(prefix, 8), MIB as usize, Durability::Cached);
         let put = Put { retention: Retention::Keep, ..put };
-        let call = Call::default().within(Duration::from_secs(60));
+        let call = Call::default().within(patience());
         let outcomes = ns.put(&put, &call).await.unwrap();
         assert!(outcomes.iter().all(|o| o.is_kept()), "{outcomes:?}");
     }
@@ -163,7 +164,7 @@ async fn fill_both_tiers() -> (Node, kvkeep_client::Client, Vec<Vec<bool>>) {
     let node = Node::start(options);
     let client = node.client().await;
     let ns = super::namespace(&client, &layouts::plain(MIB)).await;
-    let call = Call::default().within(Duration::from_secs(60));
+    let call = Call::default().within(patience());
     for prefix in 0..60 {
         let put = super::put_of(&payload::prefix(prefix, 8), MIB as usize, Durability::Cached);
         let outcomes = ns.put(&put, &call).await.unwrap();

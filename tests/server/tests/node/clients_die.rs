@@ -40,7 +40,7 @@ async fn a_client_killed_in_the_middle_of_a_put_leaves_nothing() {
         chunks.send(chunk(1, n << 20)).await.unwrap();
     }
     chunks.send(chunk(2, 0)).await.unwrap();
-    leaks::eventually(&client, "the server has the reservations", |s| s.reservations == 4).await;
+    leaks::wait_for_stats(&client, "the server has the reservations", |s| s.reservations == 4).await;
     writing.abort();
     drop((raw, chunks));
     let _ = writing.await; // the task was aborted

@@ -68,7 +68,8 @@ async fn a_full_nvme_has_a_third_more_compressed_blocks() {
         for prefix in 0..100 {
             put(&ns, &payload::prefix(prefix, 8), &bytes, Durability::Cached).await;
         }
-        leaks::eventually(&client, "all blocks are written", |stats| stats.counters["kvkeep_dirty_bytes"] == 0).await;
+        leaks::wait_for_stats(&client, "all blocks are written", |stats| stats.counters["kvkeep_dirty_bytes"] == 0)
+            .await;
         parts.push(leaks::tier(&client.stats(&Call::default()).await.unwrap(), Tier::Nvme).parts);
     }
     assert!(3 * parts[1] > 4 * parts[0], "{parts:?}");
@@ -119,7 +120,8 @@ async fn folded_blocks_are_listed_read_checked_and_removed_like_others_and_do_no
     assert!(gauge(&client, "kvkeep_cold_blocks").await > 2900, "tools must not unfold blocks");
 
     assert_eq!(ns.lookup(&LookupQuery::of(prefixes[0].clone()), &call).await.unwrap().prefix_blocks, 1000);
-    leaks::eventually(&client, "blocks are folded again", |stats| stats.counters["kvkeep_cold_blocks"] > 2900).await;
+    leaks::wait_for_stats(&client, "blocks are folded again", |stats| stats.counters["kvkeep_cold_blocks"] > 2900)
+        .await;
     ns.remove(&prefixes[1][700..701], &call).await.unwrap();
     assert_eq!(ns.lookup(&LookupQuery::of(prefixes[1].clone()), &call).await.unwrap().prefix_blocks, 700);
     assert_eq!(super::found(&ns, &prefixes[2], 1000).await, 1000);

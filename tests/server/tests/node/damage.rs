@@ -4,12 +4,13 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use kvkeep_client::{Call, GetItem, LookupQuery, Put, Transport, TransportPreference};
 use kvkeep_core::{Durability, MissReason, Tier};
 use kvkeep_tests::{Node, Options, layouts, leaks, payload};
+use kvkeep_waiting::eventually;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
@@ -108,7 +109,8 @@ async fn a_cached_block_that_a_power_cut_has_torn_is_never_acknowledged_as_durab
         let layout = layouts::plain(BYTES as u64);
         let keys = payload::prefix(1, 2);
         super::store(&super::namespace(&client, &layout).await, &keys, BYTES, Durability::Cached).await;
-        leaks::eventually(&client, "both blocks are written", |stats| leaks::tier(stats, Tier::Nvme).parts == 2).await;
+        leaks::wait_for_stats(&client, "both blocks are written", |stats| leaks::tier(stats, Tier::Nvme).parts == 2)
+            .await;
         node.kill();
         forget_memory(&node);
         let (file, at) = places(&node.segments_dir(), &payload::block(&keys[1], BYTES)[..32]).remove(0);
@@ -192,7 +194,7 @@ async fn a_flipped_bit_in_memory_ends_the_part_that_is_being_sent() {
     for (got, key) in first.iter().filter(|got| got.is_hit()).zip([&keys[0], &keys[2]]).chain(again.iter().zip(&keys)) {
         assert!(got.is_hit() && got.data == payload::block(key, BYTES), "{:?}", got.reason);
     }
-    leaks::eventually(&client, "the damage of both copies is counted", |s| {
+    leaks::wait_for_stats(&client, "the damage of both copies is counted", |s| {
         s.counters["kvkeep_corrupt_copies_total"] == 2
     })
     .await;
@@ -215,7 +217,7 @@ async fn a_copy_that_two_find_bad_is_counted_once() {
         flip(&place[0].0, place[0].1, 5);
         let got = ns.get(&[GetItem::of(keys[0].clone())], None, &Call::default()).await.unwrap();
         assert!(got[0].data.is_empty() || got[0].data == payload::block(&keys[0], BYTES), "{:?}", got[0].reason);
-        leaks::eventually(&client, "the damage is counted once", |s| {
+        leaks::wait_for_stats(&client, "the damage is counted once", |s| {
             s.counters["kvkeep_corrupt_copies_total"] >= round
         })
         .await;
@@ -489,16 +491,14 @@ async fn short_calls_follow_one_scrub_to_its_end() {
     let ns = super::namespace(&client, &layouts::plain(4096)).await;
     super::store(&ns, &payload::prefix(1, 2000), 4096, Durability::Durable).await;
     for (passes, tier) in (1..).zip([Tier::Dram, Tier::Nvme, Tier::Nvme]) {
-        let (since, mut checked) = (Instant::now(), 0);
-        loop {
+        let mut checked = 0;
+        eventually("the scrub ends", async || {
             let reply = client.admin().scrub(tier, Duration::ZERO, &call).await.unwrap();
-            assert!(reply.checked_parts >= checked && since.elapsed() < Duration::from_secs(120), "{reply:?}");
+            assert!(reply.checked_parts >= checked, "{reply:?}");
             checked = reply.checked_parts;
-            if reply.done {
-                break;
-            }
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+            if reply.done { Ok(()) } else { Err(reply) }
+        })
+        .await;
         assert_eq!(checked, 2000);
         assert_eq!(client.stats(&call).await.unwrap().counters["kvkeep_scrubbed_copies_total"], passes * 2000);
     }

@@ -1,7 +1,6 @@
 //! A node with several NVMe folders.
 
 use std::fs;
-use std::time::Duration;
 
 use bytes::Bytes;
 use kvkeep_client::{Call, LookupQuery, Namespace};
@@ -9,6 +8,7 @@ use kvkeep_core::Durability;
 use kvkeep_tests::drives::{folder, lose, segments, use_drives};
 use kvkeep_tests::powercut::{Fails, PowerCut};
 use kvkeep_tests::{Node, Options, layouts, leaks, payload};
+use kvkeep_waiting::eventually;
 
 const BYTES: usize = 200_000;
 
@@ -85,12 +85,10 @@ async fn the_blocks_of_a_drive_that_cannot_be_read_miss_and_return_with_it() {
     lose(&node, 1);
     assert_eq!(super::found(&ns, &keys, BYTES).await, 30);
     let query = LookupQuery { statuses: true, ..LookupQuery::of(keys.clone()) };
-    let lookups_miss = async {
-        while ns.lookup(&query, &Call::default()).await.unwrap().tiers.iter().flatten().count() != 30 {
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(30), lookups_miss).await.unwrap();
+    eventually("lookups miss the lost blocks", async || {
+        ns.lookup(&query, &Call::default()).await.unwrap().tiers.iter().flatten().count() == 30
+    })
+    .await;
     let more = payload::prefix(2, 20);
     super::store(&ns, &more, BYTES, Durability::Durable).await;
     assert_eq!(fs::metadata(segment).unwrap().len(), 0, "the lost drive was written to");

@@ -1,11 +1,10 @@
 //! Errors of the disk while the node runs: promises must still hold, and the node must report the error.
 
-use std::time::Duration;
-
 use kvkeep_client::{Call, GetItem, Namespace, PartOutcome};
 use kvkeep_core::{Durability, MissReason, PartStatus, Tier};
 use kvkeep_tests::powercut::{Fails, PowerCut};
 use kvkeep_tests::{Node, Options, layouts, leaks, payload};
+use kvkeep_waiting::patience;
 
 use super::restart::forget_memory;
 
@@ -112,7 +111,7 @@ async fn a_failed_read_is_a_miss_and_the_block_is_there_when_the_device_is_well_
     for part in ns.get(&items, None, &Call::default()).await.unwrap() {
         assert_eq!((part.status, part.reason), (PartStatus::Miss, Some(MissReason::Io)));
     }
-    let scrubbed = client.admin().scrub(Tier::Nvme, Duration::from_secs(60), &Call::default()).await;
+    let scrubbed = client.admin().scrub(Tier::Nvme, patience(), &Call::default()).await;
     assert!(scrubbed.unwrap_err().to_string().contains("unreadable_parts=8"), "a scrub must not report success");
     power.fail(Fails::Read, false);
     assert_eq!(super::found(&ns, &kept, BYTES).await, 8);

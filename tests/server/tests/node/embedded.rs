@@ -4,12 +4,13 @@ use std::fs::{self, File};
 use std::os::unix::net::UnixListener;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use kvkeep_client::embedded::{KVKEEPD_VARIABLE, LocalEndpoint, ensure};
 use kvkeep_client::{Call, Client, ClientConfig, ErrorKind};
 use kvkeep_core::Durability;
 use kvkeep_tests::{layouts, leaks, node, payload, rounds, seed};
+use kvkeep_waiting::{eventually, eventually_blocking, eventually_within, stretched};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use rustix::process::{Pid, Signal, kill_process};
@@ -18,8 +19,8 @@ use tempfile::TempDir;
 
 /// The endpoint for a process of these tests. [`Private::process`] sets it.
 const ENDPOINT_VARIABLE: &str = "KVKEEP_TEST_ENDPOINT";
-/// Time limit for the start or end of a process.
-const LIVENESS_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time limit for the end of an idle server. One that ignores `idle` and waits for the default of 30 s must miss it.
+const IDLE_END: Duration = Duration::from_secs(30);
 const BYTES: usize = 20_000;
 /// Sizes of a small and fast server.
 const SMALL: &str = "dram=128MiB&nvme=256MiB";
@@ -109,17 +110,13 @@ impl Drop for Private {
         if std::thread::panicking() {
             eprintln!("--- log of the private server ---\n{}---", self.log());
         }
-        let since = Instant::now();
-        loop {
+        eventually_blocking("the killed servers end", || {
             let left = self.processes();
             for pid in &left {
                 let _ = kill_process(*pid, Signal::KILL); // an error means that it has ended by itself
             }
-            if left.is_empty() || since.elapsed() > LIVENESS_TIMEOUT {
-                break;
-            }
-            std::thread::sleep(Duration::from_millis(5));
-        }
+            left.is_empty()
+        });
         // Remove the memory of a killed server.
         if let Some(arena) = self.arena() {
             let _ = fs::remove_dir_all(arena); // it does not exist after a clean stop
@@ -146,14 +143,6 @@ impl Drop for Process {
     fn drop(&mut self) {
         let _ = self.0.kill(); // it has usually ended
         let _ = self.0.wait();
-    }
-}
-
-async fn wait_until(what: &str, is_so: impl Fn() -> bool) {
-    let since = Instant::now();
-    while !is_so() {
-        assert!(since.elapsed() < LIVENESS_TIMEOUT, "this did not happen in time: {what}");
-        tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
 
@@ -190,17 +179,17 @@ fn eight_processes_that_race_start_one_server() {
 async fn a_server_that_comes_late_finds_the_folder_taken() {
     let private = Private::new();
     let starter = private.process(SMALL, Some(&private.slow_kvkeepd(1.5)));
-    wait_until("a server is being started", || !private.processes().is_empty()).await;
+    eventually("a server is being started", async || !private.processes().is_empty()).await;
     drop(starter); // kills it with SIGKILL
     // A server has two processes for a moment, while it detaches from the one that started it.
-    wait_until("one server must survive the process that started it", || private.processes().len() == 1).await;
+    eventually("one server must survive the process that started it", async || private.processes().len() == 1).await;
     let client = private.client(SMALL).await;
     let epoch = client.server_epoch();
-    wait_until("the late server must find the folder in use", || {
+    eventually("the late server must find the folder in use", async || {
         private.log().contains("another kvkeepd has this data folder open")
     })
     .await;
-    wait_until("the process has ended", || private.processes().len() == 1).await;
+    eventually("the process has ended", async || private.processes().len() == 1).await;
     client.stats(&Call::default()).await.unwrap();
     assert_eq!((client.server_epoch(), private.servers().len()), (epoch, 1));
 }
@@ -235,7 +224,7 @@ async fn a_starter_may_be_killed_at_any_moment() {
         drop(starter);
         let client = private.client(SMALL).await;
         client.stats(&Call::default()).await.unwrap();
-        wait_until("one server must be left", || private.processes().len() == 1).await;
+        eventually("one server must be left", async || private.processes().len() == 1).await;
         assert_eq!(private.servers().len(), 1, "round {round}");
     }
 }
@@ -255,7 +244,8 @@ async fn an_idle_server_ends_and_the_next_one_has_its_blocks() {
         assert_eq!(private.servers(), first, "{parameters}: a client is connected, so the server must run");
         let epoch = client.server_epoch();
         drop((namespace, client));
-        wait_until("the idle server must end", || private.processes().is_empty()).await;
+        eventually_within(stretched(IDLE_END), "the idle server must end", async || private.processes().is_empty())
+            .await;
         assert!(private.log().contains("no client is connected"), "{}", private.log());
         assert!(!private.data_dir().join("kvkeepd.sock").exists());
         let keeps_memory = parameters.contains("nvme=off");
@@ -323,7 +313,7 @@ async fn a_client_starts_its_server_again() {
     let keys = payload::prefix(1, 8);
     super::store(&namespace, &keys, 4096, Durability::Durable).await;
     private.servers().into_iter().for_each(|pid| kill_process(pid, Signal::KILL).unwrap());
-    wait_until("the server must have ended", || private.processes().is_empty()).await;
+    eventually("the server must have ended", async || private.processes().is_empty()).await;
     assert_eq!(super::found(&namespace, &keys, 4096).await, 8);
     assert_ne!(client.server_epoch(), epoch);
     assert_eq!(client.counters().restarts, 1);
@@ -492,6 +482,6 @@ async fn an_existing_folder_keeps_its_mode_and_the_files_of_the_server_are_priva
         }
         drop((namespace, client));
         let has_ended = || File::open(used.join("lock")).unwrap().try_lock().is_ok();
-        wait_until("the idle server must end", has_ended).await;
+        eventually_within(stretched(IDLE_END), "the idle server must end", async || has_ended()).await;
     }
 }

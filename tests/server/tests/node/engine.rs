@@ -13,7 +13,9 @@ use kvkeep_client::{
     Transport, TransportPreference,
 };
 use kvkeep_core::{Durability, MissReason, RequestId};
+use kvkeep_tests::node::liveness_timeout;
 use kvkeep_tests::{Node, Options, layouts, leaks, payload};
+use kvkeep_waiting::{eventually_blocking, patience};
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
@@ -23,32 +25,27 @@ const LAYERS: usize = 8;
 const RUN: usize = 8192;
 /// Number of blocks in a prefix.
 const PREFIX: usize = 6;
-/// Time limit for everything that must happen.
-const COMES: Duration = Duration::from_secs(60);
-/// Liveness timeout of tests that are not about lost servers, because a busy machine can be slow.
-const LIVENESS_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time limit for many calls, which would take far longer if they waited for the server.
+const WITHOUT_WAITING: Duration = Duration::from_secs(60);
 
 /// Opens an engine with the settings of most tests.
 fn open(endpoint: String, change: impl FnOnce(&mut EngineConfig)) -> Engine {
     let mut config = EngineConfig::new("test", layouts::plain(BYTES as u64), "weights-1");
     config.client = ClientConfig::to(endpoint);
-    config.client.liveness_timeout = LIVENESS_TIMEOUT;
+    config.client.liveness_timeout = liveness_timeout();
     change(&mut config);
     Engine::open(config).unwrap()
 }
 
 fn ready(engine: &Engine) {
-    let ready = engine.ready(COMES).unwrap();
+    let ready = engine.ready(patience()).unwrap();
     assert!(ready, "{}", engine.describe().unwrap());
 }
 
 /// Repeats a call until it succeeds. With a short liveness timeout, a busy machine can look like a lost server.
-fn eventually(engine: &Engine, succeeds: impl Fn() -> bool) {
-    let since = Instant::now();
-    while !succeeds() {
-        assert!(since.elapsed() < COMES, "{}", engine.describe().unwrap());
-        std::thread::sleep(Duration::from_millis(10));
-    }
+#[track_caller]
+fn repeat_until_served(engine: &Engine, succeeds: impl Fn() -> bool) {
+    eventually_blocking("the call succeeds", || if succeeds() { Ok(()) } else { Err(engine.describe().unwrap()) });
 }
 
 /// Returns the endpoint of the Unix socket, which does not change when the server restarts with other ports.
@@ -126,10 +123,9 @@ fn readable(event: BorrowedFd<'_>, within: Duration) -> bool {
 
 /// Returns the completions of a queue. Waits for its event and polls, but never waits in a call.
 fn completions(engine: &Engine, queue: usize, n: usize) -> Vec<Completion> {
-    let (until, mut done) = (Instant::now() + COMES, Vec::new());
+    let mut done = Vec::new();
     while done.len() < n {
-        let left = until.saturating_duration_since(Instant::now());
-        assert!(readable(engine.event_fd(queue).unwrap(), left), "{} of {n} completions came", done.len());
+        assert!(readable(engine.event_fd(queue).unwrap(), patience()), "{} of {n} completions came", done.len());
         let some = engine.poll(queue, 2).unwrap();
         assert!(!some.is_empty(), "the event is readable, but there is no completion");
         done.extend(some);
@@ -188,9 +184,9 @@ async fn completions_bring_every_byte_over_every_transport() {
         assert_eq!((said.counters.submitted, said.counters.completed, said.counters.lost), (3, 3, 0), "{said}");
         let registered = said.regions.iter().filter(|r| r.registered.is_some()).count();
         assert_eq!((said.regions.len(), registered), (1, usize::from(wire == Transport::Socket)), "{said}");
-        let query = LookupQuery::of(keys.clone()).leased(COMES);
+        let query = LookupQuery::of(keys.clone()).leased(patience());
         let lease = engine.lookup(query, &call).unwrap().lease.unwrap();
-        assert!(engine.renew(lease.id, Some(COMES), &call).unwrap().is_some());
+        assert!(engine.renew(lease.id, Some(patience()), &call).unwrap().is_some());
         assert_eq!(engine.touch(keys.clone(), &call).unwrap() as usize, PREFIX);
         engine.release(vec![lease.id], vec![]).unwrap();
     }
@@ -282,12 +278,12 @@ fn nobody_waits_for_a_server_that_is_stopped() {
     const THREADS: usize = 8;
     const LIVENESS: Duration = Duration::from_secs(1);
     // If one call of each round waited for the liveness timeout, a thread would need twice its time limit.
-    const ROUNDS: u64 = 2 * COMES.as_secs() / LIVENESS.as_secs();
+    const ROUNDS: u64 = 2 * WITHOUT_WAITING.as_secs() / LIVENESS.as_secs();
     let node = Node::start(Options::default());
     let engine = open(node.endpoint(), |c| (c.client.liveness_timeout, c.queues) = (LIVENESS, THREADS));
     ready(&engine);
     let (keys, kv) = (payload::prefix(1, PREFIX as u64), Kv::new((2 + THREADS) * PREFIX));
-    eventually(&engine, || kept(&engine.put(kv.put(&keys, 0), &Call::default()).unwrap()));
+    repeat_until_served(&engine, || kept(&engine.put(kv.put(&keys, 0), &Call::default()).unwrap()));
     node.pause();
     let began = Instant::now();
     std::thread::scope(|scope| {
@@ -300,15 +296,18 @@ fn nobody_waits_for_a_server_that_is_stopped() {
                     assert!(!kv.get(engine, keys, first).iter().any(GetResult::is_hit));
                     let submitted = kv.submit_get(engine, thread, keys, first, Call::default());
                     assert!(submitted.is_some(), "the completion comes from a poll");
-                    assert!(!got(&engine.wait(thread, 1, COMES).unwrap()[0]).iter().any(GetResult::is_hit));
+                    assert!(!got(&engine.wait(thread, 1, patience()).unwrap()[0]).iter().any(GetResult::is_hit));
                     assert!(engine.poll(thread, 8).unwrap().is_empty());
-                    assert!(began.elapsed() < COMES, "the calls wait for the server: only {round} rounds have ended");
+                    assert!(
+                        began.elapsed() < WITHOUT_WAITING,
+                        "the calls wait for the server: only {round} rounds have ended"
+                    );
                 }
             });
         }
     });
     node.resume();
-    eventually(&engine, || kv.get(&engine, &keys, PREFIX).iter().all(GetResult::is_hit));
+    repeat_until_served(&engine, || kv.get(&engine, &keys, PREFIX).iter().all(GetResult::is_hit));
     kv.holds(&keys, PREFIX);
 }
 
@@ -330,7 +329,7 @@ fn a_server_that_comes_back_is_found_whoever_it_is_now() {
             assert!(engine.put(kv.put(&keys, 0), &Call::default()).unwrap().iter().all(|o| !o.is_kept()));
         }
         // With a liveness timeout for each, the calls would take 400 s.
-        assert!(began.elapsed() < COMES, "calls waited for a dead server");
+        assert!(began.elapsed() < WITHOUT_WAITING, "calls waited for a dead server");
         if life == 3 {
             // In the new server, the id of the namespace belongs to another one or to none.
             std::fs::remove_dir_all(node.data_dir()).unwrap();
@@ -358,7 +357,7 @@ fn faults_are_played_and_end() {
     let engine = open(node.endpoint(), |c| c.client.liveness_timeout = kvkeep_client::config::LIVENESS_TIMEOUT);
     ready(&engine);
     let (keys, kv) = (payload::prefix(1, PREFIX as u64), Kv::new(2 * PREFIX));
-    eventually(&engine, || kept(&engine.put(kv.put(&keys, 0), &Call::default()).unwrap()));
+    repeat_until_served(&engine, || kept(&engine.put(kv.put(&keys, 0), &Call::default()).unwrap()));
     for fault in [Fault::Refused, Fault::Silent, Fault::Miss] {
         engine.inject(fault).unwrap();
         for _ in 0..10 {
@@ -366,7 +365,7 @@ fn faults_are_played_and_end() {
             assert!(engine.lookup(LookupQuery::of(keys.clone()), &Call::default()).unwrap().reason.is_some());
         }
         engine.inject(Fault::None).unwrap();
-        eventually(&engine, || kv.get(&engine, &keys, PREFIX).iter().all(GetResult::is_hit));
+        repeat_until_served(&engine, || kv.get(&engine, &keys, PREFIX).iter().all(GetResult::is_hit));
         kv.holds(&keys, PREFIX);
     }
 }
@@ -396,9 +395,9 @@ fn a_store_of_other_weights_is_not_read() {
     ready(&first);
     assert!(kept(&first.put(kv.put(&keys, 0), &Call::default()).unwrap()));
     let other = open(node.endpoint(), |c| c.layout = layouts::plain(4096));
-    assert!(other.ready(COMES).unwrap_err().to_string().contains("layout_mismatch"));
+    assert!(other.ready(patience()).unwrap_err().to_string().contains("layout_mismatch"));
     let newer = open(node.endpoint(), |c| c.weights_id = "weights-2".into());
-    assert!(newer.ready(COMES).unwrap_err().to_string().contains("stale_weights"));
+    assert!(newer.ready(patience()).unwrap_err().to_string().contains("stale_weights"));
     assert!(!kv.get(&newer, &keys, PREFIX).iter().any(GetResult::is_hit));
     assert!(!kept(&newer.put(kv.put(&keys, 0), &Call::default()).unwrap()));
     assert!(newer.update_weights("weights-2", &Call::default()).unwrap());
@@ -426,15 +425,14 @@ fn eight_threads_submit_at_once() {
                 assert!(kept(&engine.put(kv.put(&keys, 0), &Call::default()).unwrap()));
                 for _ in 0..ROUNDS {
                     let mine = kv.submit_get(engine, thread % 4, &keys, PREFIX, Call::default()).unwrap();
-                    let until = Instant::now() + COMES;
                     // Two threads share each queue, so one can receive the completion that the other waits for.
-                    while !seen.lock().unwrap().contains(&mine) {
-                        assert!(Instant::now() < until, "a completion is missing");
+                    eventually_blocking("the completion comes", || {
                         for done in engine.wait(thread % 4, 4, Duration::from_millis(5)).unwrap() {
                             assert!(got(&done).iter().all(GetResult::is_hit), "{done:?}");
                             assert!(seen.lock().unwrap().insert(done.ticket), "two completions for one ticket");
                         }
-                    }
+                        seen.lock().unwrap().contains(&mine)
+                    });
                     kv.holds(&keys, PREFIX);
                     (PREFIX..2 * PREFIX).for_each(|n| kv.write(n, &[0; BYTES]));
                 }
@@ -455,7 +453,7 @@ struct Forking {
 
 impl Forking {
     fn start(endpoint: &str) -> Self {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_engine_fork"));
+        let mut command = Command::new(kvkeep_tests::node::binary("engine_fork"));
         let mut parent = command.arg(endpoint).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let stdout = parent.stdout.take().unwrap();
         let (said, words) = mpsc::channel();
@@ -469,7 +467,7 @@ impl Forking {
 
     /// Returns the next line. Both processes write lines.
     fn next(&mut self) -> String {
-        let line = self.words.recv_timeout(COMES).expect("engine_fork must print the next line");
+        let line = self.words.recv_timeout(patience()).expect("engine_fork must print the next line");
         if let Some(pid) = line.strip_prefix("child ok ") {
             self.child = Pid::from_raw(pid.parse().unwrap());
         }
@@ -498,11 +496,11 @@ async fn a_forked_child_begins_again_and_does_not_keep_its_parent_alive() {
         let said = [forking.next(), forking.next()];
         assert!(said.iter().any(|s| s.starts_with("child ok")) && said.iter().any(|s| s.starts_with("parent ok")));
         let child = forking.child.unwrap();
-        leaks::eventually(&client, "both processes have a lease", |s| s.leases == 2).await;
+        leaks::wait_for_stats(&client, "both processes have a lease", |s| s.leases == 2).await;
         let mut end = forking.parent.stdin.take().unwrap();
         forking.parent.kill().unwrap();
         forking.parent.wait().unwrap();
-        leaks::eventually(&client, "the lease of the parent must end with its instance", |s| s.leases == 1).await;
+        leaks::wait_for_stats(&client, "the lease of the parent must end with its instance", |s| s.leases == 1).await;
         test_kill_process(child).expect("the child must continue");
         end.write_all(b"go on").unwrap();
         drop(end);

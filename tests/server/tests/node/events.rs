@@ -9,6 +9,7 @@ use kvkeep_core::Durability;
 use kvkeep_proto::v1;
 use kvkeep_proto::v1::event::What;
 use kvkeep_tests::{Node, Options, layouts, leaks, payload};
+use kvkeep_waiting::{eventually, in_time};
 
 async fn watch(client: &Client, snapshot: bool, after_sequence: u64) -> EventStream {
     let watch = Watch { handle: None, snapshot, after_sequence, want_empty_batches: false };
@@ -16,7 +17,7 @@ async fn watch(client: &Client, snapshot: bool, after_sequence: u64) -> EventStr
 }
 
 async fn next(events: &mut EventStream) -> v1::EventBatch {
-    let next = tokio::time::timeout(Duration::from_secs(20), events.next_batch()).await.expect("an event comes");
+    let next = in_time("an event comes", events.next_batch()).await;
     next.expect("the stream continues").expect("the stream has no error")
 }
 
@@ -146,10 +147,10 @@ async fn watchers_are_limited_until_one_is_closed() {
     let refused = client.watch_events(&Watch { snapshot: true, ..Watch::default() }, &call).await;
     super::is_refused(refused, kvkeep_core::ErrorKind::Throttled);
     drop(held);
-    let since = std::time::Instant::now();
-    while client.watch_events(&Watch { snapshot: true, ..Watch::default() }, &call).await.is_err() {
-        assert!(since.elapsed() < Duration::from_secs(20), "a closed stream makes room for another watcher");
-    }
+    eventually("a closed stream makes room for another watcher", async || {
+        client.watch_events(&Watch { snapshot: true, ..Watch::default() }, &call).await.is_ok()
+    })
+    .await;
 }
 
 #[tokio::test]

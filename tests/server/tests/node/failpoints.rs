@@ -7,6 +7,7 @@ use kvkeep_client::sessions::{Append, OpenSession};
 use kvkeep_client::{Call, Client, GetItem, LookupQuery, MemorySlice, Namespace, OnUnreachable, Put, PutBlock, Region};
 use kvkeep_core::{Durability, RequestId};
 use kvkeep_tests::{Node, Options, layouts, leaks, payload};
+use kvkeep_waiting::stretched;
 
 const BYTES: usize = 300_000;
 const BLOCKS: usize = 6;
@@ -14,7 +15,7 @@ const BLOCKS: usize = 6;
 /// Makes each call of an engine once. All bytes that it reads must be right.
 async fn everything(client: &Client, ns: &Namespace, prefix: u64) {
     let keys = payload::prefix(prefix, BLOCKS as u64);
-    let call = Call::of(RequestId::new(&prefix.to_be_bytes()).unwrap()).within(Duration::from_secs(20));
+    let call = Call::of(RequestId::new(&prefix.to_be_bytes()).unwrap()).within(stretched(Duration::from_secs(20)));
     let region = Region::new(2 * BLOCKS * BYTES.next_multiple_of(4096)).unwrap();
     // SAFETY: each piece of memory is used in one call at a time, and read after the reply.
     let place = |n: usize| -> MemorySlice { unsafe { region.slice(n * BYTES.next_multiple_of(4096), BYTES) } };
@@ -78,7 +79,7 @@ async fn a_server_that_dies_in_any_step_costs_misses_at_worst() {
         let ns = client.attach(handle);
         let prefix = round as u64 * 10;
         everything(&client, &ns, prefix).await;
-        assert!(node.has_ended(), "the server did not reach {name}");
+        node.wait_for_end(&format!("the server reaches {name}"));
         node.options_mut().environment.clear();
         node.kill();
         node.restart();
@@ -91,7 +92,7 @@ async fn a_server_that_dies_in_any_step_costs_misses_at_worst() {
         assert_eq!(super::found(&theirs, &payload::prefix(prefix + 1, BLOCKS as u64), BYTES).await, BLOCKS, "{name}");
         drop((ns, client));
         leaks::nothing_is_held(&watcher).await;
-        leaks::eventually(&watcher, "no memory is mapped or registered", |s| {
+        leaks::wait_for_stats(&watcher, "no memory is mapped or registered", |s| {
             s.counters["kvkeep_mapped_slots"] == 0
                 && s.counters["kvkeep_mapped_orphaned_bytes"] == 0
                 && s.counters["kvkeep_regions"] == 0
@@ -126,7 +127,7 @@ async fn an_append_that_the_server_dies_in_is_there_whole_or_not_at_all() {
         };
         ns.sessions().append("a", &part(0, 37), &call).await.unwrap();
         ns.sessions().append("a", &part(37, 80), &call).await.expect_err("the server dies in it");
-        assert!(node.has_ended(), "the server did not reach {name}");
+        node.wait_for_end(&format!("the server reaches {name}"));
         node.options_mut().environment.clear();
         node.kill();
         super::restart::forget_memory(&node);

@@ -1,11 +1,10 @@
 //! In a full tier, calls on sessions wait for room or say `full`.
 
-use std::time::Duration;
-
 use kvkeep_client::sessions::{Append, Appended, OpenSession, Restore};
 use kvkeep_client::{Call, Namespace, Put, Retention};
 use kvkeep_core::{Durability, ErrorKind};
 use kvkeep_tests::{Node, Options, layouts, leaks, payload};
+use kvkeep_waiting::patience;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
@@ -67,14 +66,15 @@ async fn a_restore_into_full_dram_loads_the_whole_session() {
     node.terminate().await;
     node.restart();
     let ns = namespace(&node).await;
-    let call = Call::default().within(Duration::from_secs(60));
+    let call = Call::default().within(patience());
     for n in (0..SESSIONS).cycle().take(3 * SESSIONS as usize) {
         let restoring = ns.sessions().restore(&n.to_string(), &Restore::default(), &call).await.unwrap();
         let restored = restoring.finish().await.unwrap();
         assert!(restored.is_whole() && !restored.late, "session {n}: {restored:?}");
         assert_eq!(found(&ns, &payload::prefix(n, BLOCKS), BYTES).await, BLOCKS as usize);
     }
-    leaks::eventually(ns.client(), "no block stays pinned", |stats| stats.counters["kvkeep_pinned_blocks"] == 0).await;
+    leaks::wait_for_stats(ns.client(), "no block stays pinned", |stats| stats.counters["kvkeep_pinned_blocks"] == 0)
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

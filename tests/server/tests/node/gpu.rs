@@ -4,7 +4,7 @@ use std::any::Any;
 use std::os::fd::OwnedFd;
 use std::ptr::NonNull;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use kvkeep_agent::cuda::{CudaStream, GpuMemory};
 use kvkeep_agent::device::CudaDevice;
@@ -14,6 +14,7 @@ use kvkeep_client::{Call, GetItem, MemorySlice, OnUnreachable, PartOutcome, Put,
 use kvkeep_core::{Durability, Error, ErrorKind, MissReason, Result};
 use kvkeep_tests::gpu::{BYTES, CHUNK_BYTES, EngineMemory, GPU, Place};
 use kvkeep_tests::{Node, Options, layouts, payload};
+use kvkeep_waiting::eventually;
 use tokio::sync::oneshot;
 
 fn put_of(keys: &[bytes::Bytes], slices: Vec<MemorySlice>) -> Put<MemorySlice> {
@@ -119,15 +120,11 @@ async fn a_stopped_server_costs_misses_and_no_host_memory() {
         assert!(got.iter().all(|got| !got.is_hit() && !got.in_doubt), "{got:?}");
     }
     node.resume();
-    let resumed = Instant::now();
-    loop {
+    eventually("gets hit again", async || {
         let got = ns.get_into_region(&items(&keys), &engine.slices(8), None, &Call::default()).await.unwrap();
-        if got.iter().all(|got| got.is_hit()) {
-            break;
-        }
-        assert!(resumed.elapsed() < Duration::from_secs(20), "no hits, although the server runs again: {got:?}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+        if got.iter().all(|got| got.is_hit()) { Ok(()) } else { Err(got) }
+    })
+    .await;
     let mut bytes = vec![0; 8 * BYTES];
     engine.read(0, &mut bytes);
     for (key, block) in keys.iter().zip(bytes.chunks(BYTES)) {

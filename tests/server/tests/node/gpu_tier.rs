@@ -18,12 +18,11 @@ use kvkeep_core::{Durability, GroupId, RankId, Tier};
 use kvkeep_tests::gpu::{BYTES, CHUNK_BYTES, EngineMemory, Place, fake_driver};
 use kvkeep_tests::node::{binary, disk_folder};
 use kvkeep_tests::{Node, Options, layouts, payload, rounds, seed};
+use kvkeep_waiting::{eventually, eventually_blocking};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use rustix::process::{Pid, Signal, kill_process};
 
-/// Time limit for each state that a test waits for.
-const LIMIT: Duration = Duration::from_secs(30);
 const ENGINES: usize = 3;
 
 /// A process that ends with the test.
@@ -79,29 +78,21 @@ async fn get(ns: &Namespace, engine: &EngineMemory, keys: &[bytes::Bytes]) -> Ve
 
 /// Gets blocks until all of them come from this tier.
 async fn wait_for_tier(ns: &Namespace, engine: &EngineMemory, keys: &[bytes::Bytes], tier: Tier) {
-    let began = Instant::now();
-    loop {
+    eventually(&format!("the blocks come from {tier:?}"), async || {
         let got = get(ns, engine, keys).await;
-        if got.iter().all(|got| got.is_hit() && got.tier == Some(tier)) {
-            return;
-        }
-        assert!(began.elapsed() < LIMIT, "the blocks do not come from {tier:?}: {got:?}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+        if got.iter().all(|got| got.is_hit() && got.tier == Some(tier)) { Ok(()) } else { Err(got) }
+    })
+    .await;
 }
 
 /// Waits until the node shows this state of the tier.
 async fn wait_for_state(client: &Client, is_right: impl Fn(&TierStats) -> bool) {
-    let began = Instant::now();
-    loop {
+    eventually("the node shows the state of the tier", async || {
         let stats = client.stats(&Call::default()).await.unwrap();
-        let tier = stats.tiers.iter().find(|tier| tier.tier() == kvkeep_client::proto::Tier::Gpu);
-        if tier.is_some_and(&is_right) {
-            return;
-        }
-        assert!(began.elapsed() < LIMIT, "{tier:?}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+        let tier = stats.tiers.into_iter().find(|tier| tier.tier() == kvkeep_client::proto::Tier::Gpu);
+        if tier.as_ref().is_some_and(&is_right) { Ok(()) } else { Err(tier) }
+    })
+    .await;
 }
 
 async fn connected(node: &Node, engine: &EngineMemory) -> (Client, Namespace) {
@@ -136,10 +127,7 @@ async fn blocks_stay_on_the_gpu_when_their_engine_ends() {
     // A removed block is removed here, too.
     ns.remove(&keys[..1], &Call::default()).await.unwrap();
     let removed = Instant::now();
-    while get(&ns, &engine, &keys[..1]).await[0].is_hit() {
-        assert!(removed.elapsed() < LIMIT, "the tier still has a removed block");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    eventually("the tier drops a removed block", async || !get(&ns, &engine, &keys[..1]).await[0].is_hit()).await;
     println!("a removed block was found for {:?}", removed.elapsed());
 
     // Without the agent, blocks come from the server. A new agent gets them from the engines.
@@ -249,12 +237,13 @@ impl Engine {
     }
 
     fn wait_for_first_call(&mut self) {
-        let began = Instant::now();
-        while fs::metadata(&self.output).unwrap().len() == 0 {
-            let ended = self.process.0.try_wait().unwrap();
-            assert!(ended.is_none() && began.elapsed() < LIMIT, "an engine does not work: {ended:?}");
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        eventually_blocking("the engine makes its first call", || {
+            if fs::metadata(&self.output).unwrap().len() > 0 {
+                return true;
+            }
+            assert_eq!(self.process.0.try_wait().unwrap(), None, "an engine has ended");
+            false
+        });
     }
 
     /// Kills the engine, and writes garbage to all places where a GPU may still write its blocks. Returns its hits in the tier, and the

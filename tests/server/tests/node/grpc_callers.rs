@@ -10,10 +10,11 @@ use kvkeep_proto::v1::blocks_client::BlocksClient;
 use kvkeep_proto::{INSTANCE_KEY, TENANT_KEY, v1};
 use kvkeep_tests::node::address_to_keep;
 use kvkeep_tests::{Node, Options, layouts, payload, raw};
+use kvkeep_waiting::{eventually, in_time};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request};
 
-use super::access::{MAX_RELOAD, READER, ROOT, SCRAPER, WRITER, hello, options, token};
+use super::access::{READER, ROOT, SCRAPER, WRITER, hello, options, token};
 
 type Metadata<'a> = &'a [(&'static str, &'a str)];
 
@@ -181,7 +182,7 @@ async fn a_revocation_ends_the_streams_of_its_token_and_no_others_on_their_conne
         for secret in [READER, ROOT] {
             token(&node, &["remove", &TokenHash::of(secret.as_bytes()).id()]);
         }
-        tokio::time::timeout(MAX_RELOAD, revoked.message()).await.unwrap()
+        in_time("the stream of a revoked token ends", revoked.message()).await
     };
     let (upload, watch) = tokio::join!(upload, revoke);
     assert_eq!([upload.unwrap_err().code(), watch.unwrap_err().code()], [Code::Unauthenticated; 2]);
@@ -197,7 +198,7 @@ async fn a_stream_learns_of_a_revocation_that_also_closes_its_connection() {
     let mut events = blocks.watch_events(request(READER, &[], Default::default())).await.unwrap().into_inner();
     token(&node, &["hash"]);
     token(&node, &["remove", &TokenHash::of(READER.as_bytes()).id()]);
-    let end = tokio::time::timeout(MAX_RELOAD, events.message()).await.unwrap();
+    let end = in_time("the stream of a revoked token ends", events.message()).await;
     assert_eq!(end.unwrap_err().code(), Code::Unauthenticated);
 }
 
@@ -228,5 +229,5 @@ async fn refused_calls_and_revoked_tokens_keep_no_connection_open() {
     assert!(open().await > 1);
     token(&node, &["hash"]);
     token(&node, &["remove", &TokenHash::of(READER.as_bytes()).id()]);
-    super::access::until("only the administrator's connection is open", async || open().await == 1).await;
+    eventually("only the administrator's connection is open", async || open().await == 1).await;
 }

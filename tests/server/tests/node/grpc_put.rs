@@ -112,7 +112,7 @@ async fn a_wrong_or_cancelled_put_stores_and_holds_nothing() {
     leaks::nothing_is_held(&sdk).await;
     let mut stalled = tonic::Request::new(stream::iter(good[..2].to_vec()).chain(stream::pending()));
     stalled.set_timeout(std::time::Duration::from_secs(3));
-    let reserved = leaks::eventually(&sdk, "the put has begun", |stats| stats.reservations == 1);
+    let reserved = leaks::wait_for_stats(&sdk, "the put has begun", |stats| stats.reservations == 1);
     tokio::join!(grpc.blocks.put(stalled), reserved).0.unwrap_err();
     leaks::nothing_is_held(&sdk).await;
     assert_eq!(put(&grpc, good).await, Ok((1, 0)));

@@ -24,7 +24,7 @@ async fn a_tier_has_no_verdict_until_a_get_into_a_region_has_measured_it() {
         assert_eq!((unmeasured.load_us, unmeasured.verdict()), (0, Verdict::Unspecified), "{tier}");
         let got = ns.get_into_region(&items, &memory.slices(8), None, &call).await.unwrap();
         assert!(got.iter().all(|got| got.tier == Some(tier)), "{got:?}");
-        leaks::eventually(&client, "the get is measured", |s| leaks::tier(s, tier).read_bytes_per_s > 0).await;
+        leaks::wait_for_stats(&client, "the get is measured", |s| leaks::tier(s, tier).read_bytes_per_s > 0).await;
         if tier == Tier::Dram {
             let rate = leaks::tier(&client.stats(&call).await.unwrap(), tier).read_bytes_per_s;
             let measured = ns.lookup(&query, &call).await.unwrap().estimate;

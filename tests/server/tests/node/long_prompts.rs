@@ -7,6 +7,7 @@ use kvkeep_client::sessions::{Append, OpenSession, Restore};
 use kvkeep_client::{Call, GetItem, LookupQuery, PartOutcome, Put, PutBlock, PutPart, Region};
 use kvkeep_core::{Durability, GroupId, MissReason, PartStatus, RankId, Tier};
 use kvkeep_tests::{Node, Options, layouts, leaks, payload};
+use kvkeep_waiting::patience;
 
 /// A million tokens.
 const BLOCKS: usize = 62_500;
@@ -18,7 +19,7 @@ fn node(limits: &str) -> Node {
 }
 
 fn patient() -> Call {
-    Call::default().within(Duration::from_secs(120))
+    Call::default().within(patience())
 }
 
 fn whole_query(keys: &[Bytes]) -> LookupQuery {

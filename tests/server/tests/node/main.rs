@@ -81,15 +81,14 @@ mod transports;
 mod unreachable_server;
 mod unshared_memory;
 
-use std::time::Duration;
-
 use kvkeep_client::ClientConfig;
 use kvkeep_core::ErrorKind;
 use kvkeep_tests::blocks::{found, namespace, put_of, store};
+use kvkeep_tests::node::liveness_timeout;
 
 /// Returns the default settings, except that a slow reply of a busy machine does not count as a lost server.
 fn patient(endpoint: impl Into<String>) -> ClientConfig {
-    ClientConfig { liveness_timeout: Duration::from_secs(10), ..ClientConfig::to(endpoint) }
+    ClientConfig { liveness_timeout: liveness_timeout(), ..ClientConfig::to(endpoint) }
 }
 
 /// Checks that the server refused a call with this kind of error.

@@ -136,7 +136,7 @@ async fn a_reader_that_is_stopped_past_its_lease_never_sees_other_bytes() {
     let mut reader = Process::start("reader", &node);
     reader.says("mapped");
     reader.signal(Signal::STOP);
-    leaks::eventually(&client, "the lease ends", |s| s.leases == 0).await;
+    leaks::wait_for_stats(&client, "the lease ends", |s| s.leases == 0).await;
     for prefix in 2..20 {
         super::store(&ns, &payload::prefix(prefix, 8), BYTES, Durability::Durable).await;
     }
@@ -147,7 +147,7 @@ async fn a_reader_that_is_stopped_past_its_lease_never_sees_other_bytes() {
     reader.says("right");
     // The process is killed: its connections close, its instance ends, and then the process does not exist any more.
     drop(reader);
-    leaks::eventually(&client, "the slots are released", |s| {
+    leaks::wait_for_stats(&client, "the slots are released", |s| {
         s.counters["kvkeep_mapped_bytes"] == 0 && s.counters["kvkeep_mapped_orphaned_bytes"] == 0
     })
     .await;
@@ -165,7 +165,7 @@ async fn a_client_killed_with_a_thousand_leases_leaves_nothing() {
     hoarder.signal(Signal::KILL);
     drop(hoarder);
     leaks::nothing_is_held(&client).await;
-    leaks::eventually(&client, "slots and regions are released", |s| {
+    leaks::wait_for_stats(&client, "slots and regions are released", |s| {
         ["kvkeep_mapped_bytes", "kvkeep_mapped_orphaned_bytes", "kvkeep_regions"]
             .iter()
             .all(|name| s.counters[*name] == 0)

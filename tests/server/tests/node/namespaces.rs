@@ -7,6 +7,7 @@ use kvkeep_client::{Call, Client, GetItem, LookupQuery, Namespace, Watch};
 use kvkeep_core::{Durability, ErrorKind, KvLayout, MissReason, Rule, SizeRule};
 use kvkeep_proto::v1::event::What;
 use kvkeep_tests::{Node, Options, layouts, leaks, payload};
+use kvkeep_waiting::in_time;
 
 #[tokio::test]
 async fn a_layout_with_one_changed_field_is_refused_with_that_field() {
@@ -104,7 +105,7 @@ async fn after_the_weights_changed_an_old_handle_gets_no_byte_and_stores_none() 
     assert_eq!((super::found(&new, &keys, 4096).await, super::found(&old, &keys, 4096).await), (8, 0));
 
     // The blocks of the old weights are deleted without a request.
-    leaks::eventually(&client, "the old blocks are deleted", |s| s.blocks == 8 && s.parts == 8).await;
+    leaks::wait_for_stats(&client, "the old blocks are deleted", |s| s.blocks == 8 && s.parts == 8).await;
 }
 
 /// A put whose memory was reserved before the weights changed must not be committed after it.
@@ -129,7 +130,7 @@ async fn a_put_under_way_while_the_weights_change_is_not_stored() {
 }
 
 async fn no_session_is_left(client: &Client) {
-    leaks::eventually(client, "the sessions are deleted", |s| s.counters["kvkeep_sessions"] == 0).await;
+    leaks::wait_for_stats(client, "the sessions are deleted", |s| s.counters["kvkeep_sessions"] == 0).await;
 }
 
 async fn open_session(ns: &Namespace, id: &str, durability: Durability) {
@@ -165,13 +166,13 @@ async fn a_removed_namespace_is_unknown_and_loses_its_blocks() {
     assert!(new.created && new.handle.namespace != old.handle.namespace);
     assert_eq!(super::found(&new, &keys, 4096).await, 0);
 
-    leaks::eventually(&client, "the blocks are deleted", |s| s.blocks == 8).await;
+    leaks::wait_for_stats(&client, "the blocks are deleted", |s| s.blocks == 8).await;
     no_session_is_left(&client).await;
     assert_eq!(super::found(&other, &keys, 4096).await, 8);
     // Routers that use events must learn that the blocks were removed.
     let mut left: HashSet<_> = keys.iter().cloned().collect();
     while !left.is_empty() {
-        let batch = tokio::time::timeout(std::time::Duration::from_secs(20), events.next_batch()).await.unwrap();
+        let batch = in_time("an event comes", events.next_batch()).await;
         for event in batch.unwrap().unwrap().events {
             let theirs = event.handle.is_some_and(|h| h.namespace_id == old.handle.namespace.0);
             if theirs && event.what() == What::Removed {
@@ -232,7 +233,7 @@ async fn a_removal_that_a_crash_cuts_short_is_finished_after_the_next_start() {
     node.restart();
     let client = node.client().await;
     no_session_is_left(&client).await;
-    leaks::eventually(&client, "the blocks are deleted", |s| {
+    leaks::wait_for_stats(&client, "the blocks are deleted", |s| {
         s.blocks == 5 && s.tiers.iter().all(|tier| tier.parts == 5)
     })
     .await;

@@ -1,6 +1,6 @@
 //! More work than a node can do. It must refuse new work with a time for the next attempt, and serve everything else.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use kvkeep_client::convert::{self, Retention};
@@ -11,10 +11,9 @@ use kvkeep_proto::v1;
 use kvkeep_proto::v1::envelope::Message;
 use kvkeep_tests::raw_block::RawBlock;
 use kvkeep_tests::{Node, Options, layouts, leaks, payload};
+use kvkeep_waiting::{eventually, patience};
 
 const BYTES: usize = 1 << 20;
-/// Time limit for everything that must happen.
-const COMES: Duration = Duration::from_secs(60);
 
 /// Keeps the node at its limit: begins one get after the other, and reads none. Each counts for half a second. Never ends.
 async fn keep_busy(node: &Node, namespace: &Namespace, keys: &[Bytes]) {
@@ -34,15 +33,8 @@ async fn keep_busy(node: &Node, namespace: &Namespace, keys: &[Bytes]) {
 
 /// Repeats a call until it is refused.
 async fn refusal<T>(mut call: impl AsyncFnMut() -> kvkeep_client::Result<T>) -> Error {
-    let since = Instant::now();
-    loop {
-        let result = call().await;
-        if result.is_err() {
-            return super::is_refused(result, ErrorKind::Throttled);
-        }
-        assert!(since.elapsed() < COMES, "nothing is refused");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    let result = eventually("a call is refused", async || Some(call().await).filter(Result::is_err)).await;
+    super::is_refused(result, ErrorKind::Throttled)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -53,11 +45,11 @@ async fn an_overloaded_node_refuses_lookups_and_puts_and_serves_what_it_has_admi
     let (ns, call) = (super::namespace(&client, &layouts::plain(BYTES as u64)).await, Call::default());
     let keys = payload::prefix(1, 4);
     super::store(&ns, &keys, BYTES, Durability::Cached).await;
-    let lease = ns.lookup(&LookupQuery::of(keys.clone()).leased(COMES), &call).await.unwrap().lease_id();
+    let lease = ns.lookup(&LookupQuery::of(keys.clone()).leased(patience()), &call).await.unwrap().lease_id();
     let mut config = EngineConfig::new("test", layouts::plain(BYTES as u64), "weights-1");
-    config.client = ClientConfig { liveness_timeout: COMES, ..ClientConfig::to(node.endpoint()) };
+    config.client = ClientConfig { liveness_timeout: patience(), ..ClientConfig::to(node.endpoint()) };
     let engine = Engine::open(config).unwrap();
-    assert!(tokio::task::block_in_place(|| engine.ready(COMES)).unwrap());
+    assert!(tokio::task::block_in_place(|| engine.ready(patience())).unwrap());
 
     let checks = async {
         let query = LookupQuery::of(keys.clone());
@@ -80,12 +72,8 @@ async fn an_overloaded_node_refuses_lookups_and_puts_and_serves_what_it_has_admi
         assert!(count("kvkeep_throttled_lookups_total") > 0 && count("kvkeep_throttled_puts_total") > 0);
 
         // An engine gets a miss, and computes the prompt.
-        let since = Instant::now();
         let missed = || tokio::task::block_in_place(|| engine.lookup(query.clone(), &call)).unwrap();
-        while missed().reason != Some(MissReason::Throttled) {
-            assert!(since.elapsed() < COMES, "no lookup of the engine is refused");
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
+        eventually("a lookup of the engine is refused", async || missed().reason == Some(MissReason::Throttled)).await;
         ns.release(&lease.into_iter().collect::<Vec<_>>(), &[], &call).await.unwrap();
     };
     tokio::select! {
@@ -94,9 +82,8 @@ async fn an_overloaded_node_refuses_lookups_and_puts_and_serves_what_it_has_admi
     }
     drop(engine);
     leaks::nothing_is_held(&client).await;
-    let since = Instant::now();
-    while ns.lookup(&LookupQuery::of(keys.clone()), &call).await.is_err() {
-        assert!(since.elapsed() < COMES, "the node still refuses lookups");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    eventually("the node accepts lookups again", async || {
+        ns.lookup(&LookupQuery::of(keys.clone()), &call).await.is_ok()
+    })
+    .await;
 }

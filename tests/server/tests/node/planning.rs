@@ -3,12 +3,12 @@
 use std::collections::HashSet;
 use std::fs::File;
 use std::process::Command;
-use std::time::{Duration, Instant};
 
 use kvkeep_client::{Call, LookupQuery, Namespace};
 use kvkeep_core::{Durability, RequestId};
 use kvkeep_tests::node::binary;
 use kvkeep_tests::{Node, Options, layouts, payload};
+use kvkeep_waiting::eventually;
 use serde_json::Value;
 
 const PART_BYTES: usize = 4096;
@@ -21,11 +21,10 @@ async fn start(node: &mut Node, flag: &str, name: &str) -> Namespace {
 }
 
 async fn wait_until_recorded(ns: &Namespace, lines: u64) {
-    let since = Instant::now();
-    while ns.client().stats(&Call::default()).await.unwrap().counters["kvkeep_recorded_prompts_total"] < lines {
-        assert!(since.elapsed() < Duration::from_secs(60), "the trace is written once a second");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    eventually("the trace is written", async || {
+        ns.client().stats(&Call::default()).await.unwrap().counters["kvkeep_recorded_prompts_total"] >= lines
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -64,22 +63,19 @@ async fn a_recorded_trace_survives_a_kill_and_its_plan_is_compared_with_the_traf
     super::store(&ns, &keys[..2], PART_BYTES, Durability::Cached).await;
     ns.lookup(&LookupQuery::of(keys[..8].to_vec()), &call(3)).await.unwrap();
     assert_eq!(super::found(&ns, &keys[..2], PART_BYTES).await, 2);
-    let since = Instant::now();
-    loop {
+    // A get is counted after its last reply.
+    let (from_dram, warnings) = eventually("the get is counted", async || {
         let status = ns.client().admin().status(&Call::default()).await.unwrap();
         let from_dram = status.plan.unwrap().quantities.into_iter().find(|q| q.name == "from_dram_percent").unwrap();
-        // A get is counted after its last reply.
-        if (from_dram.measured - 25.0).abs() < 1e-6 {
-            assert!((from_dram.predicted - 37.5).abs() < 1e-6 && !from_dram.differs, "{from_dram:?}");
-            let warnings = Vec::from_iter(status.warnings.iter().filter(|warning| warning.starts_with("plan:")));
-            assert!(
-                matches!(warnings[..], [only] if only.contains("nvme has 256.0 MiB, and the plan is for 1.0 GiB")),
-                "{warnings:?}"
-            );
-            break;
-        }
-        assert!(since.elapsed() < Duration::from_secs(60), "{from_dram:?}");
-    }
+        if (from_dram.measured - 25.0).abs() < 1e-6 { Ok((from_dram, status.warnings)) } else { Err(from_dram) }
+    })
+    .await;
+    assert!((from_dram.predicted - 37.5).abs() < 1e-6 && !from_dram.differs, "{from_dram:?}");
+    let warnings = Vec::from_iter(warnings.iter().filter(|warning| warning.starts_with("plan:")));
+    assert!(
+        matches!(warnings[..], [only] if only.contains("nvme has 256.0 MiB, and the plan is for 1.0 GiB")),
+        "{warnings:?}"
+    );
 }
 
 /// The ids were once taken from the bytes that a short digest lacks, so there were only 32 of them.

@@ -1,7 +1,7 @@
 //! Durability with a time to live. Its end must affect only the put that had it, whichever client made the put, and also
 //! after restarts.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use kvkeep_client::sessions::{Append, OpenSession};
@@ -9,6 +9,7 @@ use kvkeep_client::{Call, Namespace, PartOutcome, Put};
 use kvkeep_core::Durability;
 use kvkeep_tests::raw::Raw;
 use kvkeep_tests::{Node, Options, layouts, payload};
+use kvkeep_waiting::eventually;
 
 const BYTES: usize = 4096;
 /// Time to live that is long enough for the steps before its end, even on a busy machine.
@@ -26,11 +27,7 @@ async fn put(ns: &Namespace, keys: &[Bytes], durability: Durability, ttl: Option
 
 /// Waits until the time to live of a block has ended.
 async fn ended(ns: &Namespace, key: &Bytes) {
-    let since = Instant::now();
-    while super::found(ns, std::slice::from_ref(key), BYTES).await > 0 {
-        assert!(since.elapsed() < Duration::from_secs(60), "the time to live ends");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    eventually("the time to live ends", async || super::found(ns, std::slice::from_ref(key), BYTES).await == 0).await;
 }
 
 #[tokio::test]
@@ -91,11 +88,10 @@ async fn a_cache_block_that_was_durable_for_a_while_is_a_cache_block_again() {
     let keys = payload::prefix(1, 1);
     put(&ns, &keys, Durability::Cached, None).await;
     put(&ns, &keys, Durability::Durable, Some(Duration::from_secs(1))).await;
-    let since = Instant::now();
-    while node.client().await.admin().fsck(false, &Call::default()).await.unwrap().durable_parts > 0 {
-        assert!(since.elapsed() < Duration::from_secs(60), "the time as a durable block ends");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    eventually("the time as a durable block ends", async || {
+        node.client().await.admin().fsck(false, &Call::default()).await.unwrap().durable_parts == 0
+    })
+    .await;
     assert_eq!(super::found(&ns, &keys, BYTES).await, 1);
 }
 

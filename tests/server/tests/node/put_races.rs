@@ -7,6 +7,7 @@ use kvkeep_client::{Call, LookupQuery, PartOutcome, Put};
 use kvkeep_core::{Durability, RequestId};
 use kvkeep_tests::raw::{self, Raw};
 use kvkeep_tests::{Node, Options, layouts, payload};
+use kvkeep_waiting::patience;
 
 const MIB: u64 = 1 << 20;
 const BLOCK: u64 = 8 * MIB;
@@ -46,7 +47,7 @@ async fn a_durable_block_that_two_engines_put_while_the_arena_is_full_outlives_a
         let put = Put { retention: Retention::Keep, ..put };
         engines.spawn(async move {
             loop {
-                match ns.put(&put, &Call::default().within(Duration::from_secs(60))).await.unwrap().remove(0) {
+                match ns.put(&put, &Call::default().within(patience())).await.unwrap().remove(0) {
                     PartOutcome::InProgressElsewhere { retry_after } => tokio::time::sleep(retry_after).await,
                     PartOutcome::Stored { durability, .. } | PartOutcome::AlreadyPresent { durability, .. } => {
                         return durability;

@@ -1,6 +1,6 @@
 //! Quotas of tenants: a tenant that writes too much evicts only its own blocks.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use kvkeep_client::convert::Retention;
 use kvkeep_client::sessions::{Append, OpenSession};
@@ -8,13 +8,12 @@ use kvkeep_client::{Call, Client, LookupQuery, Namespace, Put};
 use kvkeep_core::{Durability, ErrorKind};
 use kvkeep_proto::v1;
 use kvkeep_tests::{Node, Options, layouts, payload};
+use kvkeep_waiting::{eventually, patience};
 
 const MIB: u64 = 1 << 20;
 const ACME: &str = "acme-0123456789abcdef";
 const ZENO: &str = "zeno-0123456789abcdef";
 const ROOT: &str = "root-0123456789abcdef";
-/// Time limit for a change of quotas to have its effect.
-const MAX_WAIT: Duration = Duration::from_secs(30);
 
 fn options() -> Options {
     let tokens = vec![format!("acme {ACME}"), format!("zeno {ZENO}"), format!("ops {ROOT} admin")];
@@ -34,7 +33,7 @@ async fn write(ns: &Namespace, prefixes: std::ops::Range<u64>) {
     for prefix in prefixes {
         let put = super::put_of(&payload::prefix(prefix, 8), MIB as usize, Durability::Cached);
         let put = Put { retention: Retention::Keep, ..put };
-        let outcomes = ns.put(&put, &Call::default().within(Duration::from_secs(60))).await.unwrap();
+        let outcomes = ns.put(&put, &Call::default().within(patience())).await.unwrap();
         assert!(outcomes.iter().all(|outcome| outcome.is_kept()), "{outcomes:?}");
     }
 }
@@ -44,16 +43,12 @@ async fn tenant(operator: &Client, name: &str) -> v1::TenantInfo {
     all.into_iter().find(|tenant| tenant.name == name).unwrap_or_else(|| panic!("there is no tenant {name}"))
 }
 
-async fn eventually(operator: &Client, name: &str, wanted: impl Fn(&v1::TenantInfo) -> bool) {
-    let since = Instant::now();
-    loop {
+async fn wait_for_tenant(operator: &Client, name: &str, wanted: impl Fn(&v1::TenantInfo) -> bool) {
+    eventually("the tenant has the expected usage and quotas", async || {
         let tenant = tenant(operator, name).await;
-        if wanted(&tenant) {
-            return;
-        }
-        assert!(since.elapsed() < MAX_WAIT, "this did not happen in time: {tenant:?}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+        if wanted(&tenant) { Ok(()) } else { Err(tenant) }
+    })
+    .await;
 }
 
 /// Zeno writes 10 times its quota, and more than each tier has. Acme must keep all blocks.
@@ -69,7 +64,7 @@ async fn a_tenant_that_writes_ten_times_its_quota_evicts_only_its_own_blocks() {
     for prefix in 0..8 {
         assert_eq!(super::found(&acme, &payload::prefix(prefix, 8), MIB as usize).await, 8, "prefix {prefix}");
     }
-    eventually(&operator, "zeno", |zeno| zeno.dram_bytes <= 24 * MIB && (1..=48 * MIB).contains(&zeno.nvme_bytes))
+    wait_for_tenant(&operator, "zeno", |zeno| zeno.dram_bytes <= 24 * MIB && (1..=48 * MIB).contains(&zeno.nvme_bytes))
         .await;
     let acme = tenant(&operator, "acme").await;
     assert_eq!((acme.blocks, acme.dram_quota_bytes, acme.nvme_quota_bytes), (64, 100 * MIB, 128 * MIB));
@@ -84,7 +79,7 @@ async fn a_quota_applies_at_once_and_after_a_restart_until_it_is_removed() {
     operator.admin().set_quota("zeno", Some(16 * MIB), None, &call).await.unwrap();
     operator.admin().set_quota("zeno", None, Some(32 * MIB), &call).await.unwrap();
     let is_within = |zeno: &v1::TenantInfo| zeno.dram_bytes <= 16 * MIB && zeno.nvme_bytes <= 32 * MIB;
-    eventually(&operator, "zeno", is_within).await;
+    wait_for_tenant(&operator, "zeno", is_within).await;
 
     node.terminate().await;
     node.restart();
@@ -93,11 +88,11 @@ async fn a_quota_applies_at_once_and_after_a_restart_until_it_is_removed() {
     assert_eq!((zeno.dram_quota_bytes, zeno.nvme_quota_bytes), (16 * MIB, 32 * MIB));
     assert!(is_within(&zeno) && zeno.blocks > 0, "{zeno:?}");
     write(&open(&node, ZENO).await, 100..108).await;
-    eventually(&operator, "zeno", is_within).await;
+    wait_for_tenant(&operator, "zeno", is_within).await;
 
     operator.admin().set_quota("zeno", Some(0), Some(0), &call).await.unwrap();
     write(&open(&node, ZENO).await, 200..208).await;
-    eventually(&operator, "zeno", |zeno| zeno.dram_bytes >= 64 * MIB && zeno.dram_quota_bytes == 0).await;
+    wait_for_tenant(&operator, "zeno", |zeno| zeno.dram_bytes >= 64 * MIB && zeno.dram_quota_bytes == 0).await;
 }
 
 #[tokio::test]
@@ -105,14 +100,14 @@ async fn blocks_that_are_in_use_when_a_quota_is_lowered_are_evicted_afterwards()
     let node = Node::start(options());
     let (zeno, operator, call) = (open(&node, ZENO).await, client(&node, ROOT).await, Call::default());
     write(&zeno, 0..1).await;
-    eventually(&operator, "zeno", |zeno| zeno.nvme_bytes == 8 * MIB).await;
+    wait_for_tenant(&operator, "zeno", |zeno| zeno.nvme_bytes == 8 * MIB).await;
     let query = LookupQuery::of(payload::prefix(0, 8)).leased(Duration::from_secs(60));
     let lease = zeno.lookup(&query, &call).await.unwrap().lease_id().unwrap();
     operator.admin().set_quota("zeno", Some(2 * MIB), Some(4 * MIB), &call).await.unwrap();
-    eventually(&operator, "zeno", |zeno| zeno.nvme_quota_bytes == 4 * MIB).await;
+    wait_for_tenant(&operator, "zeno", |zeno| zeno.nvme_quota_bytes == 4 * MIB).await;
     assert_eq!(super::found(&zeno, &query.keys, MIB as usize).await, 8);
     zeno.release(&[lease], &[], &call).await.unwrap();
-    eventually(&operator, "zeno", |zeno| zeno.dram_bytes <= 2 * MIB && zeno.nvme_bytes <= 4 * MIB).await;
+    wait_for_tenant(&operator, "zeno", |zeno| zeno.dram_bytes <= 2 * MIB && zeno.nvme_bytes <= 4 * MIB).await;
 }
 
 /// Durable blocks are never evicted. So a quota that is full of them refuses more, and says so.
@@ -121,7 +116,7 @@ async fn durable_blocks_beyond_a_quota_are_refused_with_its_name() {
     let node = Node::start(options());
     let (zeno, operator, call) = (open(&node, ZENO).await, client(&node, ROOT).await, Call::default());
     operator.admin().set_quota("zeno", None, Some(8 * MIB), &call).await.unwrap();
-    eventually(&operator, "zeno", |zeno| zeno.nvme_quota_bytes == 8 * MIB).await;
+    wait_for_tenant(&operator, "zeno", |zeno| zeno.nvme_quota_bytes == 8 * MIB).await;
     let (mut kept, mut refusal) = (Vec::new(), None);
     for prefix in 0..12 {
         let keys = payload::prefix(prefix, 1);

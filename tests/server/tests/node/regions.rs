@@ -181,7 +181,7 @@ async fn blocks_are_read_in_place() {
     let stats = client.stats(&Call::default()).await.unwrap();
     assert_eq!((gauge(&stats), stats.leases), (4 * BYTES as u64, 1));
     client.post_release(then.found.lease_id().unwrap(), &call).await;
-    leaks::eventually(&client, "the slots are released", |s| gauge(s) == 0).await;
+    leaks::wait_for_stats(&client, "the slots are released", |s| gauge(s) == 0).await;
     leaks::nothing_is_held(&client).await;
 }
 

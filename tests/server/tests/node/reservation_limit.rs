@@ -11,6 +11,7 @@ use kvkeep_proto::v1;
 use kvkeep_tests::gpu::{EngineMemory, Place};
 use kvkeep_tests::raw::{self, Raw};
 use kvkeep_tests::{Node, Options, layouts, leaks, payload};
+use kvkeep_waiting::patience;
 
 use super::unshared_memory;
 
@@ -34,7 +35,7 @@ async fn connect(node: &Node, transport: Transport) -> Namespace {
 }
 
 fn patient_call() -> Call {
-    Call::default().within(Duration::from_secs(60))
+    Call::default().within(patience())
 }
 
 fn kept_put(keys: &[Bytes], bytes: usize) -> Put {
@@ -58,7 +59,8 @@ async fn behind_another_writer<T>(node: &Node, ns: &Namespace, work: impl Future
     let (mut other, release) = use_up_limit(node, ns).await;
     let enough = refused_parts(ns).await + 5;
     let mut work = Box::pin(work);
-    let refusals = leaks::eventually(ns.client(), "the call waits", |stats| stats.counters[REFUSED_PARTS] >= enough);
+    let refusals =
+        leaks::wait_for_stats(ns.client(), "the call waits", |stats| stats.counters[REFUSED_PARTS] >= enough);
     tokio::select! {
         _ = &mut work => panic!("the call has ended instead of waiting for the other writer"),
         () = refusals => {}

@@ -7,6 +7,7 @@ use std::time::Duration;
 use kvkeep_client::{Call, Client, ClientConfig, LookupQuery};
 use kvkeep_core::{Durability, Handle, MissReason, NamespaceId, RequestId, Tier, WeightsVersion};
 use kvkeep_tests::{Node, Options, layouts, leaks, payload};
+use kvkeep_waiting::eventually;
 
 const BYTES: usize = 20_000;
 
@@ -28,8 +29,10 @@ async fn after_a_clean_stop_everything_is_there_and_the_warm_set_comes_back() {
         let client = node.client().await;
         let ns = super::namespace(&client, &layouts::any_size(1 << 20)).await;
         assert!(!ns.created && ns.weights_current);
-        leaks::eventually(&client, "the blocks are loaded into DRAM again", |s| leaks::tier(s, Tier::Dram).parts == 80)
-            .await;
+        leaks::wait_for_stats(&client, "the blocks are loaded into DRAM again", |s| {
+            leaks::tier(s, Tier::Dram).parts == 80
+        })
+        .await;
         assert_eq!(super::found(&ns, &cached, BYTES).await + super::found(&ns, &durable, BYTES).await, 80);
         let found = ns.lookup(&LookupQuery::of(durable.clone()), &Call::default()).await.unwrap();
         assert_eq!(found.prefix_blocks, 40);
@@ -55,7 +58,7 @@ async fn after_sigkill_durable_blocks_are_there_and_memory_is_adopted() {
     assert_eq!(super::found(&ns, &cached, BYTES).await, 40);
 
     // Blocks that were found in DRAM are written to NVMe like others, so they also survive the loss of the memory.
-    leaks::eventually(&client, "blocks that were found in DRAM are written to NVMe", |s| {
+    leaks::wait_for_stats(&client, "blocks that were found in DRAM are written to NVMe", |s| {
         leaks::tier(s, Tier::Nvme).parts == 80
     })
     .await;
@@ -159,13 +162,7 @@ async fn a_node_that_is_starting_says_so() {
         node.restart();
         node
     });
-    let says_so = async {
-        while !matches!(Client::connect(ClientConfig::to(&endpoint)).await, Err(e) if e.message().contains("starting"))
-        {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(60), says_so).await.expect("it says that it is starting");
+    eventually("the server says that it is starting", async || { matches!(Client::connect(ClientConfig::to(&endpoint)).await, Err(e) if e.message().contains("starting")) }).await;
     // An engine goes on as if nothing was stored.
     let engine = Client::lazy(ClientConfig::to(&endpoint)).unwrap();
     let handle = Handle { namespace: NamespaceId(1), weights_version: WeightsVersion(1) };

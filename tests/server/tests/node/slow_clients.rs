@@ -12,6 +12,7 @@ use kvkeep_proto::v1::envelope::Message;
 use kvkeep_tests::raw::Raw;
 use kvkeep_tests::raw_block::RawBlock;
 use kvkeep_tests::{Node, Options, layouts, leaks, payload};
+use kvkeep_waiting::{eventually_within, patience};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 const BYTES: usize = 1 << 20;
@@ -27,7 +28,7 @@ async fn with_many_blocks() -> (Node, Client, Namespace, Vec<Bytes>) {
     for some in keys.chunks(8) {
         let put = super::put_of(some, BYTES, Durability::Cached);
         let put = Put { retention: Retention::Keep, unordered: true, ..put };
-        let outcomes = ns.put(&put, &Call::default().within(LONG)).await.unwrap();
+        let outcomes = ns.put(&put, &Call::default().within(patience())).await.unwrap();
         assert!(outcomes.iter().all(PartOutcome::is_kept), "{outcomes:?}");
     }
     (node, client, ns, keys)
@@ -193,11 +194,10 @@ async fn silent_connections_lock_nobody_out() {
     let operator = Client::connect(ClientConfig::to(format!("unix:{}", socket.display()))).await.unwrap();
     assert!(operator.stats(&Call::default()).await.is_ok());
     // Other clients can connect when the server has closed the silent connections.
-    let since = std::time::Instant::now();
-    while Client::connect(ClientConfig::to(node.endpoint())).await.is_err() {
-        assert!(since.elapsed() < LONG, "the silent connections are still open");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    eventually_within(LONG, "the silent connections are closed", async || {
+        Client::connect(ClientConfig::to(node.endpoint())).await.is_ok()
+    })
+    .await;
 }
 
 /// A client reserves as much memory as it can, again and again, and never writes a byte.

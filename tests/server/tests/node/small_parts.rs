@@ -93,7 +93,7 @@ async fn a_burst_beyond_the_queue_of_writes_reaches_nvme_afterwards() {
     let block = |key: Bytes| PutBlock::of(key.clone(), payload::block(&key, MAX_BYTES));
     let put = Put { blocks: payload::prefix(1, 200).into_iter().map(block).collect(), ..Put::default() };
     ns.put(&put, &Call::default()).await.unwrap();
-    leaks::eventually(ns.client(), "all parts are written", |stats| {
+    leaks::wait_for_stats(ns.client(), "all parts are written", |stats| {
         stats.counters["kvkeep_nvme_written_parts_total"] == 200
     })
     .await;

@@ -159,7 +159,7 @@ async fn a_dram_tier_that_is_too_small_for_a_durable_part_is_refused() {
     node.options_mut().dram_bytes = 64 * MIB;
     node.restart();
     let client = node.client().await;
-    leaks::eventually(&client, "the cached part that cannot be read is evicted", |stats| {
+    leaks::wait_for_stats(&client, "the cached part that cannot be read is evicted", |stats| {
         stats.blocks == 0 && leaks::tier(stats, Tier::Nvme).used_bytes == 0
     })
     .await;

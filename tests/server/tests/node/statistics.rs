@@ -1,12 +1,11 @@
 //! What `kvkeepctl status` and `explain --request` show: tokens that were looked up and loaded, and a full disk.
 
-use std::time::{Duration, Instant};
-
 use kvkeep_client::{Call, GetItem, LookupQuery, PartOutcome};
 use kvkeep_core::{Durability, RequestId};
 use kvkeep_proto::v1;
 use kvkeep_tests::node::{Node, Options};
 use kvkeep_tests::{layouts, payload};
+use kvkeep_waiting::eventually;
 
 const BLOCK_BYTES: usize = 4096;
 const BLOCK_TOKENS: u64 = layouts::TOKENS_PER_KEY as u64;
@@ -33,14 +32,11 @@ async fn a_node_counts_tokens_that_were_looked_up_and_loaded_and_the_time_that_t
     assert!(ns.get(&items, None, &request).await.unwrap().iter().all(|part| part.is_hit()));
 
     // The server counts a load after its last reply.
-    let until = Instant::now() + Duration::from_secs(10);
-    let status = loop {
+    let status = eventually("the load is counted", async || {
         let status = client.admin().status(&Call::default()).await.unwrap();
-        if !status.top_labels.is_empty() || Instant::now() > until {
-            break status;
-        }
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    };
+        (!status.top_labels.is_empty()).then_some(status)
+    })
+    .await;
     let counters = status.stats.unwrap().counters;
     let count = |name: &str| counters[&format!("kvkeep_{name}_total")];
     let [traffic] = &status.traffic[..] else { panic!("one model was used: {:?}", status.traffic) };
@@ -55,15 +51,12 @@ async fn a_node_counts_tokens_that_were_looked_up_and_loaded_and_the_time_that_t
 
     // This node serves no metrics. A get is timed until just after its tokens are counted.
     let expected = [("lookup", 1), ("get", 1), ("reserve", 1), ("commit", 1)].map(|(name, n)| (name.to_owned(), n));
-    loop {
+    eventually("each request is timed", async || {
         let durations = client.admin().status(&Call::default()).await.unwrap().durations;
         let timed: Vec<(_, u64)> = durations.into_iter().map(|d| (d.request, d.counts.iter().sum())).collect();
-        if timed == expected {
-            break;
-        }
-        assert!(Instant::now() < until, "{timed:?}");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+        if timed == expected { Ok(()) } else { Err(timed) }
+    })
+    .await;
 
     let of =
         async |id: &[u8]| client.explain_request(&RequestId::new(id).unwrap(), &Call::default()).await.unwrap().calls;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::net::TcpListener;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use kvkeep_client::{Call, GetItem, LookupQuery, convert};
 use kvkeep_core::{Durability, RequestId};
@@ -10,6 +10,7 @@ use kvkeep_proto::v1;
 use kvkeep_tests::collector::{CollectedSpan, Collector};
 use kvkeep_tests::raw::Raw;
 use kvkeep_tests::{Node, Options, address_to_keep, certificate, http, layouts, payload, skipped};
+use kvkeep_waiting::eventually;
 use tonic::Request;
 
 const BYTES: usize = 4096;
@@ -113,14 +114,16 @@ async fn a_dead_collector_costs_spans_and_a_warning_but_no_call_and_no_delay_of_
         let value = metrics.lines().find_map(|line| line.strip_prefix("kvkeep_dropped_spans_total "));
         value.unwrap().parse::<u64>().unwrap()
     };
-    let since = Instant::now();
     for requests in 1..=2 {
         let before = dropped();
-        while dropped() == before {
-            assert!(since.elapsed() < Duration::from_secs(30), "request {requests} has dropped no spans");
+        eventually(&format!("request {requests} drops spans"), async || {
+            if dropped() != before {
+                return true;
+            }
             ns.lookup(&query, &call(true)).await.unwrap();
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+            false
+        })
+        .await;
     }
     let log = node.log();
     assert_eq!(log.matches("traces are incomplete").count(), 1, "{log}");

@@ -1,7 +1,7 @@
 //! The tokens that lookups find and miss, for each model, and the log of slow calls.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use kvkeep_client::convert::{self, Retention};
 use kvkeep_client::{Call, LookupQuery, Namespace, PartOutcome, Put};
@@ -9,6 +9,7 @@ use kvkeep_core::{Durability, KvLayout, RequestId};
 use kvkeep_proto::v1;
 use kvkeep_tests::raw::Raw;
 use kvkeep_tests::{Node, Options, layouts, payload};
+use kvkeep_waiting::{eventually, patience};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
@@ -40,7 +41,7 @@ async fn scrape(address: &str) -> BTreeMap<String, u64> {
 async fn store(ns: &Namespace, prefix: u64, durability: Durability, ttl: Option<Duration>) {
     let put = super::put_of(&payload::prefix(prefix, 8), MIB, durability);
     let put = Put { retention: Retention::Keep, ttl, ..put };
-    let outcomes = ns.put(&put, &Call::default().within(Duration::from_secs(60))).await.unwrap();
+    let outcomes = ns.put(&put, &Call::default().within(patience())).await.unwrap();
     assert!(outcomes.iter().all(PartOutcome::is_kept), "{outcomes:?}");
 }
 
@@ -68,11 +69,7 @@ async fn each_token_that_is_looked_up_is_found_in_a_tier_or_missed_for_a_reason(
         store(&ns, prefix, Durability::Cached, None).await;
     }
     store(&ns, 20, Durability::Cached, Some(Duration::from_millis(1))).await;
-    let since = Instant::now();
-    while super::found(&ns, &payload::prefix(20, 8), MIB).await > 0 {
-        assert!(since.elapsed() < Duration::from_secs(60), "the time to live ends");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    eventually("the time to live ends", async || super::found(&ns, &payload::prefix(20, 8), MIB).await == 0).await;
 
     // The prefixes 0 to 20, with 2 new blocks each.
     let mut found = 0;
@@ -120,16 +117,12 @@ async fn each_token_that_is_looked_up_is_found_in_a_tier_or_missed_for_a_reason(
         _ => format!("kvkeep_tokens_missed_total{{tenant=\"default\",model=\"test-model\",reason=\"{word}\"}}"),
     };
     let expected: BTreeMap<_, _> = counted.iter().map(|(word, tokens)| (name(word), *tokens)).collect();
-    let since = Instant::now();
-    loop {
+    eventually(&format!("the metrics are {expected:?}"), async || {
         let mut scraped = scrape(&metrics).await;
         scraped.retain(|_, tokens| *tokens > 0);
-        if scraped == expected {
-            break;
-        }
-        assert!(since.elapsed() < Duration::from_secs(30), "{scraped:?} instead of {expected:?}");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+        if scraped == expected { Ok(()) } else { Err(scraped) }
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -169,15 +162,11 @@ async fn a_slow_call_is_logged_with_its_request_and_the_time_that_it_waited_for_
     tokio::time::sleep(Duration::from_millis(300)).await;
     while replies.message().await.unwrap().is_some() {}
 
-    let since = Instant::now();
-    let line = loop {
+    let line = eventually("the log has a slow get", async || {
         let log = node.log();
-        if let Some(line) = log.lines().find(|line| line.contains("slow call") && line.contains("method=\"get\"")) {
-            break line.to_owned();
-        }
-        assert!(since.elapsed() < Duration::from_secs(30), "the log has no slow get: {log}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    };
+        log.lines().find(|line| line.contains("slow call") && line.contains("method=\"get\"")).map(str::to_owned)
+    })
+    .await;
     let field =
         |name: &str| line.split(' ').find_map(|word| word.strip_prefix(name)?.strip_prefix('=')).unwrap_or_default();
     assert_eq!((field("request"), field("tenant"), field("keys")), ("cmpl-7f3a", "\"default\"", "4"), "{line}");

@@ -1,6 +1,6 @@
 //! Servers that are dead, stopped or silent: engines must get misses at once, and hits again when the server is back.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use kvkeep_client::{
     BreakerState, Call, Client, ClientConfig, Fault, GetItem, GetResult, LookupQuery, MemorySlice, Namespace,
@@ -8,10 +8,9 @@ use kvkeep_client::{
 };
 use kvkeep_core::{Durability, MissReason, RequestId};
 use kvkeep_tests::{Node, Options, layouts, payload};
+use kvkeep_waiting::{eventually, patience};
 
 const BYTES: usize = 1 << 20;
-/// Time limit for everything that must happen.
-const COMES: Duration = Duration::from_secs(60);
 /// Longer than the default, with which a busy machine can look like a lost server.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -59,16 +58,16 @@ async fn all_misses(ns: &Namespace, keys: &[bytes::Bytes]) {
 
 /// Reads until all blocks are hits.
 async fn hits_again(ns: &Namespace, keys: &[bytes::Bytes]) {
-    let since = Instant::now();
     let items: Vec<_> = keys.iter().map(|key| GetItem::of(key.clone())).collect();
-    loop {
+    eventually("gets hit again", async || {
         let parts = ns.get(&items, None, &Call::default()).await.unwrap();
         if parts.iter().zip(keys).all(|(p, key)| p.is_hit() && p.data == payload::block(key, BYTES)) {
-            return;
+            Ok(())
+        } else {
+            Err(parts)
         }
-        assert!(since.elapsed() < COMES, "no hits, although the server is back: {parts:?}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    })
+    .await;
 }
 
 /// After SIGSTOP, the kernel accepts connections, but the server does not reply. Calls must miss, and most of them
@@ -151,11 +150,7 @@ async fn each_kind_of_call_finds_a_restarted_server_alone() {
         node.kill();
         assert!(!is_answered().await, "{kind} without a server");
         node.restart();
-        let since = Instant::now();
-        while !is_answered().await {
-            assert!(since.elapsed() < COMES, "{kind} does not find the server, although it is back");
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+        eventually(&format!("{kind} finds the server again"), async || is_answered().await).await;
     }
 }
 
@@ -254,11 +249,10 @@ async fn a_server_that_wakes_up_late_does_not_write_into_memory_that_was_taken_b
     let mut now = vec![0; BYTES];
     region.read(0, &mut now);
     assert!(now == ours, "the server wrote into the memory of a cancelled call");
-    let until = Instant::now() + Duration::from_secs(10);
-    while client.stats(&Call::default()).await.unwrap().counters["kvkeep_revoked_copies_total"] != 1 {
-        assert!(Instant::now() < until, "no cancelled copy was counted: {}", node.log());
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    eventually("the cancelled copy is counted", async || {
+        client.stats(&Call::default()).await.unwrap().counters["kvkeep_revoked_copies_total"] == 1
+    })
+    .await;
 }
 
 /// The server stops in the middle of a copy. The part must be a miss, and the client must not use the memory until the copy
@@ -269,7 +263,7 @@ async fn memory_under_a_copy_that_stopped_is_in_doubt_until_it_ends() {
     assert!(!got.is_hit() && got.in_doubt, "{got:?}");
     assert!(!client.settle(Duration::from_millis(50)).await);
     node.resume();
-    assert!(client.settle(Duration::from_secs(20)).await);
+    assert!(client.settle(patience()).await);
     hits_again(&ns, &keys).await;
     assert_eq!(client.counters().doubtful_parts, 1);
 }
@@ -280,7 +274,7 @@ async fn memory_under_a_copy_that_stopped_is_in_doubt_until_it_ends() {
 async fn memory_under_a_copy_of_a_killed_server_is_in_doubt() {
     let GivenUp { client, region: _region, got, .. } = get_until("copy.guarded:1".into()).await;
     assert!(!got.is_hit() && got.in_doubt, "{got:?}");
-    assert!(client.settle(Duration::from_secs(20)).await);
+    assert!(client.settle(patience()).await);
 }
 
 /// The server stops while it registers a region, and the client cancels the call. The next try must not count in addition to
@@ -299,11 +293,7 @@ async fn a_registration_that_nobody_waits_for_any_more_is_none() {
     };
     assert!(!get().await.is_hit());
     node.resume();
-    let until = Instant::now() + Duration::from_secs(20);
-    while !get().await.is_hit() {
-        assert!(Instant::now() < until, "{}", node.log());
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    eventually("the get hits again", async || get().await.is_hit()).await;
     let registered = client.stats(&Call::default()).await.unwrap().counters["kvkeep_region_bytes"];
     assert!(
         registered < 2 * region.len() as u64,

@@ -133,7 +133,7 @@ async fn a_damaged_slot_is_replaced_from_nvme_for_both_kinds_of_memory() {
     assert_eq!(tiers(&ns.get_into_region(&items, &into, None, &Call::default()).await.unwrap()), [Some(Tier::Nvme)]);
     shared.read(0, &mut bytes);
     assert!(bytes == payload::block(&keys[2], BYTES));
-    leaks::eventually(&client, "the copies count as damaged", |stats| {
+    leaks::wait_for_stats(&client, "the copies count as damaged", |stats| {
         stats.counters["kvkeep_corrupt_copies_total"] == 3
     })
     .await;

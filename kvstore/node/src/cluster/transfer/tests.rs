@@ -1,5 +1,3 @@
-use std::time::Duration;
-
 use bytes::BytesMut;
 use kvkeep_core::size::ByteSize;
 use kvkeep_core::{ChunkSums, GroupId, Key, NamespaceId, RankId, WeightsVersion};
@@ -77,7 +75,7 @@ async fn a_part_in_a_clients_memory_does_not_wait_for_one_that_needs_a_slot() {
         WantedPart { handle, id, span: None, why: PartUse::Store(TransferReason::Get), done: later },
     ];
     let (read, write) = stream::unix(own);
-    let mut connection = CallConnection::new(FrameReader::new(read), write, Duration::from_secs(10));
+    let mut connection = CallConnection::new(FrameReader::new(read), write, kvkeep_waiting::patience());
     tokio::select! {
         biased;
         _ = read_parts(&node.blocks, &[], &mut connection, TenantId(1), &mut parts, None) => panic!("the call has ended first"),

@@ -1,11 +1,12 @@
 //! Garbage collection: which blocks stay after the end of a session.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use kvkeep_client::Call;
 use kvkeep_client::sessions::{Append, OpenSession};
 use kvkeep_core::{Durability, ErrorKind};
 use kvkeep_tests::{Node, Options, leaks, payload};
+use kvkeep_waiting::eventually;
 
 use super::super::{found, is_refused, store};
 use super::{BYTES, append, filled, namespace, open, sweep};
@@ -147,13 +148,15 @@ async fn an_expired_session_is_deleted_and_one_that_changes_stays() {
         let info = sessions.open(id, &wish, &call).await.unwrap().0;
         assert_eq!((info.ttl, info.expires_in.is_some()), (wish.ttl, wish.ttl.is_some()), "{id}");
     }
-    let since = Instant::now();
-    while sessions.get("short", &call).await.is_ok() {
-        assert!(since.elapsed() < Duration::from_secs(20), "the session exists after its time to live");
+    eventually("the session expires", async || {
+        if sessions.get("short", &call).await.is_err() {
+            return true;
+        }
         sessions.close("changing", &call).await.unwrap();
         sessions.open("changing", &OpenSession::default(), &call).await.unwrap();
-        tokio::time::sleep(Duration::from_millis(200)).await;
-    }
+        false
+    })
+    .await;
     is_refused(sessions.get("short", &call).await, ErrorKind::UnknownSession);
     for id in ["long", "changing", "ever"] {
         sessions.get(id, &call).await.unwrap();
@@ -176,11 +179,7 @@ async fn a_wall_clock_that_runs_ahead_for_a_moment_ends_no_session() {
     std::fs::write(&step, "86400000").unwrap();
     // The time of this session ends in the meantime. The others were checked too.
     sessions.open("second", &ttl(1), &call).await.unwrap();
-    let since = Instant::now();
-    while sessions.get("second", &call).await.is_ok() {
-        assert!(since.elapsed() < Duration::from_secs(30), "the session exists after its time to live");
-        tokio::time::sleep(Duration::from_millis(200)).await;
-    }
+    eventually("the session expires", async || sessions.get("second", &call).await.is_err()).await;
     let left = sessions.get("hour", &call).await.unwrap().expires_in.unwrap();
     assert!(left > Duration::from_secs(3000), "{left:?}");
 }
@@ -212,13 +211,13 @@ async fn the_unshared_blocks_of_deleted_and_expired_sessions_go_although_the_ser
     append(&ns, "sharing", 0, &durable[..3]).await.unwrap();
     let brief = OpenSession { ttl: Some(Duration::from_secs(1)), ..OpenSession::default() };
     ns.sessions().open("expiring", &brief, &call).await.unwrap();
-    leaks::eventually(ns.client(), "it expires", |stats| stats.counters["kvkeep_sessions_expired_total"] > 0).await;
+    leaks::wait_for_stats(ns.client(), "it expires", |stats| stats.counters["kvkeep_sessions_expired_total"] > 0).await;
     for id in ["durable", "cached"] {
         ns.sessions().delete(id, &call).await.unwrap();
     }
     node.kill();
     node.restart();
-    leaks::eventually(&node.client().await, "the start ends the deletions", |stats| {
+    leaks::wait_for_stats(&node.client().await, "the start ends the deletions", |stats| {
         stats.counters["kvkeep_session_blocks"] == 3
     })
     .await;

@@ -8,6 +8,7 @@ use kvkeep_client::{Call, LookupQuery, Namespace, Put, PutBlock, convert};
 use kvkeep_core::{Durability, ErrorKind, MissReason, RequestInfo, Tier};
 use kvkeep_tests::powercut::{Cut, PowerCut};
 use kvkeep_tests::{Node, Options, layouts, leaks, payload};
+use kvkeep_waiting::{eventually, patience};
 
 use super::super::{found, is_refused};
 use super::{BYTES, append, filled, keys_of, namespace, open, says};
@@ -73,7 +74,7 @@ async fn pressure_of(ns: &Namespace, prefix: u64, prefixes: u64) {
         let keys = payload::prefix(prefix + n, 10);
         let blocks = keys.iter().map(|k| PutBlock::of(k.clone(), payload::block(k, 1 << 20))).collect();
         let put = Put { blocks, durability: Some(Durability::Cached), ..Put::default() };
-        let outcomes = ns.put(&put, &Call::default().within(Duration::from_secs(60))).await.unwrap();
+        let outcomes = ns.put(&put, &Call::default().within(patience())).await.unwrap();
         assert!(outcomes.iter().all(|o| o.is_kept()), "{outcomes:?}");
     }
 }
@@ -97,11 +98,7 @@ async fn a_session_that_is_due_is_loaded_in_advance() {
     assert_eq!((in_dram(&ns, "due").await, in_dram(&ns, "silent").await), (0, 0), "there was no pressure");
     let hints = [SessionHint::DueIn(Duration::from_secs(3))];
     assert_eq!(ns.sessions().hint("due", &hints, &call).await.unwrap(), 12);
-    let until = std::time::Instant::now() + Duration::from_secs(30);
-    while in_dram(&ns, "due").await < 12 {
-        assert!(std::time::Instant::now() < until, "the session was not loaded: {}", node.log());
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    eventually("the session is loaded", async || in_dram(&ns, "due").await >= 12).await;
     assert_eq!(in_dram(&ns, "silent").await, 0);
 }
 
@@ -168,7 +165,7 @@ async fn a_session_pinned_to_dram_stays_there_under_pressure_until_it_is_unpinne
     let client = node.client().await;
     let ns = super::super::namespace(&client, &layouts::any_size(1 << 20)).await;
     assert_eq!(ns.sessions().get("pinned", &call).await.unwrap().pinned, Some(Tier::Dram));
-    leaks::eventually(&client, "the session is loaded again", |s| leaks::tier(s, Tier::Dram).parts >= 20).await;
+    leaks::wait_for_stats(&client, "the session is loaded again", |s| leaks::tier(s, Tier::Dram).parts >= 20).await;
     pressure(&ns, 300).await;
     assert_eq!(in_dram(&ns, "pinned").await, 20);
     // Blocks that are truncated are not pinned any more. At the end, no block is pinned.
@@ -350,11 +347,7 @@ async fn a_finished_session_leaves_dram_early_and_can_be_restored() {
     filled(&ns, "goes on", Durability::Durable, 2, 12).await;
     assert_eq!((in_dram(&ns, "finished").await, in_dram(&ns, "goes on").await), (12, 12));
     assert_eq!(ns.sessions().hint("finished", &[SessionHint::Finished], &call).await.unwrap(), 12);
-    let until = std::time::Instant::now() + Duration::from_secs(30);
-    while in_dram(&ns, "finished").await > 0 {
-        assert!(std::time::Instant::now() < until, "the session is still in DRAM: {}", node.log());
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    eventually("the session leaves DRAM", async || in_dram(&ns, "finished").await == 0).await;
     assert_eq!(in_dram(&ns, "goes on").await, 12, "the memory of the other session was not needed");
     assert_eq!(client.stats(&call).await.unwrap().counters["kvkeep_finished_blocks_total"], 12);
     let explained = ns.explain(&payload::prefix(1, 1)[0], &call).await.unwrap();
@@ -369,11 +362,10 @@ async fn a_finished_session_leaves_dram_early_and_can_be_restored() {
     let info = RequestInfo { session: convert::session_number("named"), ..RequestInfo::default() };
     ns.lookup(&LookupQuery::of(keys), &Call { info, ..Call::default() }).await.unwrap();
     assert_eq!(ns.sessions().hint("named", &[SessionHint::Finished], &call).await.unwrap(), 12);
-    let until = std::time::Instant::now() + Duration::from_secs(30);
-    while client.stats(&call).await.unwrap().counters["kvkeep_finished_blocks_total"] < 24 {
-        assert!(std::time::Instant::now() < until, "the blocks are still in DRAM: {}", node.log());
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    eventually("the blocks leave DRAM", async || {
+        client.stats(&call).await.unwrap().counters["kvkeep_finished_blocks_total"] >= 24
+    })
+    .await;
 
     // After the restore, the session is in use again and must stay in DRAM.
     let restored = ns.sessions().restore("finished", &Restore::default(), &call).await.unwrap().finish().await.unwrap();

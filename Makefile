@@ -92,7 +92,12 @@ cluster: build ## Run a workload against three nodes, kill one of them, and comp
 debug: ## Build the programs, the Python module and the Rust tests in debug mode
 	@$(WITH) $(CARGO) build --workspace --lib --bins --tests $(LOCK)
 
-# Names from ops/dev/ci/suites.toml, or flags of ops/dev/ci/run_suites.py. Not set: the suites that CI chooses for the last commit.
+# With any one test, the dependencies have the features of `make debug`, so the two targets share what they compile.
+.PHONY: programs
+programs:
+	@$(WITH) $(CARGO) build --workspace --lib --bins --test crate_dependencies $(LOCK)
+
+# Names from ops/dev/ci/suites.toml, or flags of ops/dev/ci/run_suites.py. Not set: all suites, in the order in which CI would run them.
 SUITES ?=
 
 .PHONY: test-slow
@@ -154,15 +159,15 @@ doctests:
 	@$(WITH) cargo test --workspace --doc --no-fail-fast --quiet $(LOCK)
 
 .PHONY: python
-python: debug ## Run the Python tests: package, gRPC, an operator's procedures, compatibility and gateway (`ops/dev/run` runs some of them)
+python: ## Run the Python tests: package, gRPC, an operator's procedures, compatibility and gateway (`ops/dev/run` runs some of them)
 	@ops/dev/run
 
 .PHONY: compatibility
-compatibility: debug ## Check that programs written against the releases keep working (`make unit` opens their stored data)
+compatibility: ## Check that programs written against the releases keep working (`make unit` opens their stored data)
 	@ops/dev/run tests/compatibility
 
 .PHONY: test-gateway
-test-gateway: debug ## Test the gateway with OpenAI's client and llama.cpp (installs both, and a small model)
+test-gateway: ## Test the gateway with OpenAI's client and llama.cpp (installs both, and a small model)
 	@ops/dev/run tests/gateway
 
 # Folder with the programs and the module for the wheel or the site. Not set: those of `make build` or `make debug`
@@ -184,7 +189,7 @@ dist-check: dist debug ## Install the packages of `make dist`, and from git with
 	@tests/packages/installs
 
 .PHONY: docs
-docs: $(if $(PROGRAMS),,debug) ## Build the manual as a site with search in target/site/html. A broken link is an error
+docs: ## Build the manual as a site with search in target/site/html. A broken link is an error
 	@ops/deps/venv target/site-venv ops/site/requirements.txt
 	@$(if $(PROGRAMS),KVKEEP_PROGRAMS="$(PROGRAMS)" KVKEEP_NATIVE="$(PROGRAMS)/lib_native.so") ops/dev/run --script ops/site/build_site.py
 	@printf 'kvkeep: to read the site, run: python3 -m http.server 8200 --bind 127.0.0.1 --directory target/site/html\n' >&2
@@ -208,7 +213,7 @@ test-archive: ## Test the archive with a real S3 server and injected faults (ins
 	@ops/dev/with-s3 ops/dev/rust --run-ignored only -E 'binary(archive)'
 
 .PHONY: test-plan
-test-plan: debug ## Compare the planner with an independent simulator, and test its report with Chromium (installs both)
+test-plan: ## Compare the planner with an independent simulator, and test its report with Chromium (installs both)
 	@ops/dev/run tests/plan
 
 # Number of sequences of `make test-procedures`. ARGS='--old-programs FOLDER' adds upgrades from an older release.

@@ -4,6 +4,7 @@ import os
 import re
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -154,3 +155,41 @@ def test_the_estimate_depends_on_the_processors_and_on_what_is_built(tmp_path):
     program.parent.mkdir(parents=True)
     program.touch(0o755)
     assert minutes(2) < on_many < fresh
+
+
+def workspace_with_a_server(folder):
+    """Returns a checkout with the real runner, whose server and native module are a few lines of Rust."""
+    checkout(folder, 'fn main() { print!("first") }')
+    shutil.copy(ROOT / "Makefile", folder)
+    targets = '[[bin]]\nname = "kvkeepd"\npath = "src/main.rs"\n[lib]\nname = "_native"\ncrate-type = ["cdylib"]\n'
+    files = {
+        "Cargo.toml": MANIFEST + targets,
+        "src/lib.rs": "",
+        "tests/crate_dependencies.rs": "",
+        "python/kvkeep/__init__.py": "",
+        "start.py": "import os\nos.execv(os.environ['KVKEEP_KVKEEPD'], ['kvkeepd'])\n",
+        "ops/deps/with-rocksdb": '#!/bin/sh\nexec "$@"\n',
+        "ops/deps/venv": f'#!/bin/sh\nmkdir -p "$1/bin" && ln -sf {os.path.realpath(sys.executable)} "$1/bin/python"\n',
+    }
+    for name, text in files.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_text(text)
+        (folder / name).chmod(0o755)
+    return folder
+
+
+def test_python_tests_never_get_the_programs_from_before_a_change(tmp_path):
+    folder = workspace_with_a_server(tmp_path / "checkout")
+
+    def start(**variables):
+        unset = dict.fromkeys(["KVKEEP_PROGRAMS", "KVKEEP_KVKEEPD", "KVKEEP_NATIVE", "KVKEEP_PACKAGE", "PROFILE"], "")
+        return call("ops/dev/run", "--script", "start.py", cwd=folder, **unset | variables)
+
+    assert start().stdout == "first"
+    (folder / "src/main.rs").write_text('fn main() { print!("second") }')
+    assert start(KVKEEP_PROGRAMS="target/debug", KVKEEP_NATIVE="target/debug/lib_native.so").stdout == "first"
+    assert start(CARGO_TARGET_DIR=tmp_path / "elsewhere").stdout == "second"
+    (folder / "src/main.rs").write_text("fn main() { absent() }")
+    broken = start()
+    assert (broken.returncode != 0, broken.stdout) == (True, "")
+    assert "cannot find function `absent`" in broken.stderr

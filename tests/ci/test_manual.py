@@ -3,6 +3,8 @@
 import re
 import runpy
 
+import pytest
+from kvkeep.connectors import versions
 from testbed.build import ROOT
 
 
@@ -21,6 +23,12 @@ def test_the_readme_names_the_tested_releases_of_the_engines():
         return rows
 
     assert releases("README.md") == releases("docs/engines/README.md")
+
+
+@pytest.mark.parametrize("page", ["vllm.md", "vllm-cpu.md"])
+def test_the_quick_starts_install_the_newest_release(page):
+    text = (ROOT / "docs/engines" / page).read_text()
+    assert set(re.findall(r"(?:vllm==|/v|/vllm-)(\d+\.\d+\.\d+)", text)) == {versions.TESTED["vllm"][-1]}
 
 
 def test_output_that_the_readme_takes_from_another_page_stands_there():

@@ -96,12 +96,6 @@ def test_a_change_of_an_interface_is_found(change, copy, monkeypatch):
         file.symlink_to(original)
 
 
-@pytest.mark.parametrize("page", ["vllm.md", "vllm-cpu.md"])
-def test_the_quick_starts_install_the_newest_release(page):
-    text = (Path(__file__).parents[3] / "docs/engines" / page).read_text()
-    assert set(re.findall(r"(?:vllm==|/v|/vllm-)(\d+\.\d+\.\d+)", text)) == {versions.TESTED["vllm"][-1]}
-
-
 def test_releases_share_no_blocks(monkeypatch):
     """An engine can change the order of the bytes in a block, and nothing else."""
     names = {}

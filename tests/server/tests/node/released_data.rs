@@ -7,22 +7,22 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use kvkeep_client::sessions::Append;
-use kvkeep_client::{Call, GetItem, Namespace, OpenSession, PartOutcome, Put, PutBlock, PutPart, SessionState};
+use kvkeep_client::sessions::{Append, ListSessions};
+use kvkeep_client::{Call, Client, GetItem, Namespace, OpenSession, PartOutcome, Put, PutBlock, PutPart, SessionState};
 use kvkeep_core::{Durability, GroupId, RankId};
 use kvkeep_tests::node::binary;
 use kvkeep_tests::powercut::{Cut, PowerCut};
 use kvkeep_tests::{Node, Options};
+use kvkeep_waiting::{eventually, eventually_within, patience};
 use serde_json::{Value, json};
 
 const DEFAULT_TOKEN: &str = "token-of-the-default-tenant";
 const OTHER_TOKEN: &str = "token-of-the-tenant-acme";
 const DRIVES: [&str; 3] = ["drives/a", "drives/b", "drives/c"];
-/// A release whose folder is missing must fail, so they are named here.
-const RELEASES: [&str; 4] = ["0.1.0", "0.2.0", "0.3.0", "0.4.0"];
 /// Every other fixture exists in all releases after the first one that has it.
 const ONLY_IN_FIRST_RELEASE: [&str; 2] = ["killed-after-registration", "lossy"];
-const MAX_WAIT: Duration = Duration::from_secs(120);
+/// The attribute of an implicit session.
+const IMPLICIT: &str = "kvkeep.implicit";
 
 fn fixtures() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../compatibility/data")
@@ -30,14 +30,16 @@ fn fixtures() -> PathBuf {
 
 /// The files of all releases with one of these names, as `RELEASE/NAME`.
 fn cases(names: &[&str]) -> Vec<String> {
-    let releases = fs::read_dir(fixtures()).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
-    let all = releases.flat_map(|release| names.iter().map(move |name| format!("{release}/{name}")));
+    let list = fs::read_to_string(fixtures().with_file_name("releases.txt")).unwrap();
+    let lines = list.lines().filter(|line| !line.starts_with('#'));
+    let releases: Vec<_> = lines.map(|line| line.split_once(' ').unwrap().0).collect();
+    let all = releases.iter().flat_map(|release| names.iter().map(move |name| format!("{release}/{name}")));
     let cases: Vec<_> = all.filter(|case| fixtures().join(format!("{case}.tar.gz")).exists()).collect();
     for name in names {
         assert!(cases.iter().any(|case| case.ends_with(&format!("/{name}"))), "no release has the fixture {name}");
     }
     for name in names.iter().filter(|name| !ONLY_IN_FIRST_RELEASE.contains(name)) {
-        let all = RELEASES.iter().map(|release| format!("{release}/{name}"));
+        let all = releases.iter().map(|release| format!("{release}/{name}"));
         for case in all.skip_while(|case| !cases.contains(case)) {
             assert!(cases.contains(&case), "the fixture {case} is missing: restore it from git");
         }
@@ -53,11 +55,12 @@ struct Fixture {
     expected: Vec<Value>,
 }
 
-/// Where the server has a session from: its data folder, or a session file or archive.
+/// Where the server has a session from: its data folder, a session file or archive, or a backup.
 #[derive(Clone, Copy, PartialEq)]
 enum Source {
     DataFolder,
     Copy,
+    Backup,
 }
 
 impl Fixture {
@@ -113,16 +116,13 @@ impl Fixture {
     }
 
     async fn wait_for_ownership(&self, wanted: &str) {
-        let client = self.node.client_with(|config| config.token = Some(DEFAULT_TOKEN.to_owned())).await;
-        let began = Instant::now();
-        loop {
+        let client = self.client(DEFAULT_TOKEN).await;
+        // A takeover first waits for the released heartbeat to lapse.
+        eventually_within(2 * patience(), &format!("{}: the ownership is {wanted}", self.case), async || {
             let ownership = client.admin().archive(&Call::default()).await.map(|status| status.ownership);
-            if ownership.as_ref().is_ok_and(|ownership| ownership == wanted) {
-                return;
-            }
-            assert!(began.elapsed() < MAX_WAIT, "{}: the ownership is {ownership:?} instead of {wanted}", self.case);
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
+            if ownership.as_ref().is_ok_and(|ownership| ownership == wanted) { Ok(()) } else { Err(ownership) }
+        })
+        .await;
     }
 
     fn start(&mut self) {
@@ -131,14 +131,24 @@ impl Fixture {
 
     fn ctl(&self, arguments: &[&str]) -> Result<String, String> {
         let mut ctl = Command::new(binary("kvkeepctl"));
-        ctl.args(["--endpoint", &self.node.endpoint(), "--token", DEFAULT_TOKEN, "--timeout-ms", "60000"]);
+        ctl.args(["--endpoint", &self.node.endpoint(), "--token", DEFAULT_TOKEN, "--timeout-ms"]);
+        ctl.arg(patience().as_millis().to_string());
         let output = ctl.args(arguments).current_dir(self.node.beside("")).output().unwrap();
         let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
         if output.status.success() { Ok(text) } else { Err(format!("{}: {text}", self.case)) }
     }
 
+    /// The flags with which `kvkeepctl` reads the fixture's session file or backup.
+    fn key_flags(&self) -> &'static [&'static str] {
+        if self.node.beside("master-key").exists() { &["--key-file", "master-key"] } else { &[] }
+    }
+
+    async fn client(&self, token: &str) -> Client {
+        self.node.client_with(|config| config.token = Some(token.to_owned())).await
+    }
+
     async fn namespace(&self, expected: &Value) -> Namespace {
-        let client = self.node.client_with(|config| config.token = Some(text(&expected["token"]).to_owned())).await;
+        let client = self.client(text(&expected["token"])).await;
         let layout = serde_json::from_value(expected["layout"].clone()).unwrap();
         client.register_namespace(text(&expected["name"]), &layout, text(&expected["weights_id"])).await.unwrap()
     }
@@ -159,6 +169,22 @@ impl Fixture {
                 self.compare_session(&namespace, expected, id, Source::DataFolder).await;
             }
             assert!(namespace.sessions().get("deleted", &Call::default()).await.is_err(), "{}", self.case);
+            self.compare_notes_and_quota(&namespace, expected).await;
+        }
+    }
+
+    /// Only some fixtures have these.
+    async fn compare_notes_and_quota(&self, namespace: &Namespace, expected: &Value) {
+        let call = Call::default();
+        if let Some(notes) = expected.get("notes") {
+            assert_eq!(&json!(namespace.notes(&call).await.unwrap()), notes, "{}", self.case);
+        }
+        if let Some(quota) = expected.get("quota") {
+            let tenants = self.client(DEFAULT_TOKEN).await.admin().tenants(&call).await.unwrap();
+            let tenant = tenants.iter().find(|tenant| quota["tenant"] == tenant.name).unwrap();
+            let found =
+                json!({ "tenant": tenant.name, "dram": tenant.dram_quota_bytes, "nvme": tenant.nvme_quota_bytes });
+            assert_eq!(&found, quota, "{}", self.case);
         }
     }
 
@@ -178,7 +204,7 @@ impl Fixture {
     }
 
     async fn compare_session(&self, namespace: &Namespace, of_namespace: &Value, id: &str, source: Source) {
-        let expected = &of_namespace["sessions"][id];
+        let mut expected = of_namespace["sessions"][id].clone();
         let sessions = namespace.sessions();
         let call = Call::default();
         let info = sessions.get(id, &call).await.unwrap_or_else(|e| panic!("{}: {e}", self.case));
@@ -209,14 +235,23 @@ impl Fixture {
             },
         });
         if source == Source::Copy {
-            // A copy has a history of its own, and pins are not archived.
-            found["history"] = expected["history"].clone();
+            // Pins are not archived.
             found["properties"]["pinned"] = expected["properties"]["pinned"].clone();
+        }
+        if source == Source::Backup {
+            // A restore makes no forks, and asks to keep every session.
+            expected["properties"]["parent"] = Value::Null;
+            expected["properties"]["attributes"].as_object_mut().unwrap().remove(IMPLICIT);
+            assert!(info.created_unix_ms / 1000 >= earliest_time(), "the server does not see the shifted clock");
+        }
+        if source != Source::DataFolder {
+            // A copy has a history of its own.
+            found["history"] = expected["history"].clone();
             for key in list(&expected["keys"]).map(text) {
                 self.compare_block(namespace, key, &of_namespace["blocks"][key], source).await;
             }
         }
-        assert_eq!(&found, expected, "{}: session {id}", self.case);
+        assert_eq!(found, expected, "{}: session {id}", self.case);
     }
 
     /// Adds a block to each namespace. With a disk, a fork of the session `talk` continues with it.
@@ -261,6 +296,26 @@ fn list(value: &Value) -> impl Iterator<Item = &Value> {
     value.as_array().unwrap().iter()
 }
 
+/// Seconds since 1970, which `tests/compatibility/future-clock` sets.
+fn earliest_time() -> u64 {
+    std::env::var("KVKEEP_TEST_EARLIEST_TIME").map_or(0, |seconds| seconds.parse().unwrap())
+}
+
+/// The sorted ids of a namespace's sessions.
+async fn session_ids(namespace: &Namespace) -> Vec<String> {
+    let (sessions, _) = namespace.sessions().list(&ListSessions::default(), 1000, &Call::default()).await.unwrap();
+    let mut ids: Vec<_> = sessions.into_iter().map(|session| session.id).collect();
+    ids.sort();
+    ids
+}
+
+/// The sorted ids of the sessions that a fixture describes.
+fn expected_ids(expected: &Value) -> Vec<String> {
+    let mut ids: Vec<_> = expected["sessions"].as_object().unwrap().keys().cloned().collect();
+    ids.sort();
+    ids
+}
+
 /// The parts of a block, with the bytes of `payload` in the script.
 fn parts(key: &str, block: &Value) -> Vec<PutPart> {
     let part = |(group, rank, size): (u16, u16, usize)| {
@@ -272,7 +327,8 @@ fn parts(key: &str, block: &Value) -> Vec<PutPart> {
 
 #[tokio::test]
 async fn the_data_folder_of_every_release_opens_whole_and_takes_more() {
-    for case in cases(&["stopped", "killed", "killed-after-registration", "memory-only", "lossy", "encrypted"]) {
+    let names = ["stopped", "killed", "killed-after-registration", "memory-only", "lossy", "encrypted"];
+    for case in cases(&[&names[..], &["implicit", "backup", "encrypted-backup"]].concat()) {
         let mut fixture = Fixture::unpack(&case);
         fixture.restore_dram();
         fixture.start();
@@ -382,8 +438,7 @@ async fn the_session_file_of_every_release_is_imported_whole() {
         let mut fixture = Fixture::unpack(&case);
         fs::remove_dir_all(fixture.node.data_dir()).unwrap();
         fixture.start();
-        let key = if case.ends_with("encrypted") { &["--key-file", "master-key"][..] } else { &[] };
-        let import = |file| fixture.ctl(&[&["session", "import", file, "--register"], key].concat());
+        let import = |file| fixture.ctl(&[&["session", "import", file, "--register"], fixture.key_flags()].concat());
         if case.starts_with("0.1.0") {
             let whole = fs::read(fixture.node.beside("session")).unwrap();
             let changed = |at: usize| [&whole[..at], &[!whole[at]], &whole[at + 1..]].concat();
@@ -416,6 +471,53 @@ async fn the_archive_of_every_release_is_restored_whole() {
             assert!(namespace.sessions().get("deleted", &Call::default()).await.is_err(), "{case}");
         }
         fixture.ctl(&["archive", "fsck"]).unwrap();
+    }
+}
+
+#[tokio::test]
+async fn the_backup_of_every_release_is_restored_whole() {
+    for case in cases(&["backup", "encrypted-backup"]) {
+        let mut fixture = Fixture::unpack(&case);
+        fs::remove_dir_all(fixture.node.data_dir()).unwrap();
+        fixture.start();
+        fixture.ctl(&[&["backup", "restore", "backup"], fixture.key_flags()].concat()).unwrap();
+        for expected in &fixture.expected {
+            let namespace = fixture.namespace(expected).await;
+            assert_eq!(session_ids(&namespace).await, expected_ids(expected), "{case}");
+            for id in expected_ids(expected) {
+                fixture.compare_session(&namespace, expected, &id, Source::Backup).await;
+            }
+            fixture.compare_notes_and_quota(&namespace, expected).await;
+        }
+        let edited = fixture.namespace(&fixture.expected[1]).await;
+        assert_eq!(edited.sessions().branches("edited", &Call::default()).await.unwrap().len(), 1, "{case}");
+        fixture.ctl(&["fsck"]).unwrap();
+    }
+}
+
+#[tokio::test]
+async fn the_implicit_sessions_of_every_release_give_way_in_the_order_of_their_use() {
+    for case in cases(&["implicit"]) {
+        let mut fixture = Fixture::unpack(&case);
+        fixture.restore_dram();
+        fixture.node.options_mut().sections = "[sessions]\nimplicit_percent = 1\n".to_owned();
+        fixture.start();
+        let expected = &fixture.expected[1];
+        let namespace = fixture.namespace(expected).await;
+        let mut ids = expected_ids(expected);
+        assert_eq!(session_ids(&namespace).await, ids, "{case}");
+
+        // The share of this quota is smaller than the eight newest sessions, which always stay.
+        fixture.ctl(&["tenant", "set-quota", "acme", "--nvme", "2MiB"]).unwrap();
+        ids.retain(|id| id != "request-1" && id != "request-2");
+        eventually(&format!("{case}: only {ids:?} remain"), async || {
+            let found = session_ids(&namespace).await;
+            if found == ids { Ok(()) } else { Err(found) }
+        })
+        .await;
+        for id in &ids {
+            fixture.compare_session(&namespace, expected, id, Source::DataFolder).await;
+        }
     }
 }
 

@@ -453,10 +453,17 @@ async fn the_record_of_a_session_with_many_uploads_returns_after_three_rounds_of
     const UPLOADS: u64 = 20;
     let s3 = S3Server::start(0);
     let call = Call::default();
-    let mut node = Node::start(large(crate::s3::options_for(&s3), ""));
+    let options = large(crate::s3::options_for(&s3), "");
+    // An upload between the creation and the first append would leave one more object, whose head a return reads.
+    let without_uploads = options.sections.replace("delay_ms = 0", "delay_ms = 3600000");
+    let mut node = Node::start(Options { sections: without_uploads, ..options.clone() });
+    session(&engine(&node).await, "a", 1, 1).await;
+    node.terminate().await;
+    *node.options_mut() = options;
+    node.restart();
+    archived(&node).await;
     let ns = engine(&node).await;
-    ns.sessions().open("a", &durable(), &call).await.unwrap();
-    for block in 0..UPLOADS {
+    for block in 1..UPLOADS {
         extend(&ns, "a", 1, block..block + 1).await.unwrap();
         archived(&node).await;
     }
@@ -467,8 +474,10 @@ async fn the_record_of_a_session_with_many_uploads_returns_after_three_rounds_of
     session(&engine(&node).await, "b", 2, 1).await;
     all_leave(&engine(&node).await).await;
     node.terminate().await;
+    // No background work may add requests, including that of a session which leaves again.
+    let sections = node.options().sections.replace(RECORDS_LEAVE, "idle_ms = 3600000");
     node.options_mut().sections =
-        node.options().sections.replace("list_interval_ms = 2000", "list_interval_ms = 3600000\nheartbeat_ms = 60000");
+        sections.replace("list_interval_ms = 2000", "list_interval_ms = 3600000\nheartbeat_ms = 60000");
     node.restart();
     let ns = engine(&node).await;
     // The node scans one page, and forgets it after two rounds of 2 s.
@@ -481,7 +490,8 @@ async fn the_record_of_a_session_with_many_uploads_returns_after_three_rounds_of
     assert_eq!(
         rounds.len() as u64,
         4 + 2 + 2 * UPLOADS,
-        "the listings, the mark of a deletion, and the head and token ids of each"
+        "the listings, the mark of a deletion, and the head and token ids of each: {:#?}",
+        &s3.requests()[before..]
     );
     assert_eq!(rounds.iter().max().unwrap() - rounds.iter().min().unwrap() + 1, 3, "{rounds:?}");
 }
@@ -502,11 +512,11 @@ async fn an_interrupted_restore_or_prune_continues_at_the_token_that_it_has_prin
         [("restore --all", "restored_sessions"), ("prune --older-than 0s --yes", "deleted_sessions")]
     {
         // A page then has at most 50 objects, and takes a quarter of the deadline.
-        let limits = "max_deadline_ms = 10000\ndefault_deadline_ms = 10000".into();
-        let mut options = Options { limits, ..large(vault.options(), "") };
-        options.sections = options.sections.replace("requests_per_s = 2000", "requests_per_s = 20");
+        let limits = "max_deadline_ms = 20000\ndefault_deadline_ms = 20000".into();
+        let mut options = large(vault.options(), "");
         options.sections = options.sections.replace("list_interval_ms = 200", "list_interval_ms = 60000");
-        let node = Node::start(options);
+        let sections = options.sections.replace("requests_per_s = 2000", "requests_per_s = 10");
+        let mut node = Node::start(Options { limits, sections, ..options.clone() });
         // The takeover would outlast these calls.
         eventually("it takes over", async || ctl(&node, "archive status").1["ownership"] == "owner").await;
         let mut ctl = Command::new(kvkeep_tests::node::binary("kvkeepctl"));
@@ -516,6 +526,10 @@ async fn an_interrupted_restore_or_prune_continues_at_the_token_that_it_has_prin
         let mut lines = lines.inspect(|line| println!("{command}: {line}"));
         let token = lines.find_map(|line| Some(line.split_once("--resume ")?.1.split_once('`')?.0.to_owned()));
         running.kill().and_then(|()| running.wait()).unwrap();
+        // Only the interruption needs small pages, whose short deadline a busy machine can miss.
+        node.terminate().await;
+        *node.options_mut() = options;
+        node.restart();
         let resumed = ask(&node, &format!("archive {command} --resume {}", token.expect("it has printed a token")));
         assert!((1..SESSIONS).contains(&resumed[total].as_u64().unwrap()), "{resumed}");
         assert_eq!(ask(&node, &format!("archive {command}"))[total], 0, "nothing was skipped");

@@ -234,7 +234,8 @@ async fn stored_parts_are_not_sent_again_and_get_a_higher_durability_without_byt
 #[tokio::test]
 async fn a_large_batch_is_answered_whole() {
     let node = Node::start(Options::default());
-    let client = node.client().await;
+    // On a busy machine, these calls can outlast the default deadline. The removal alone syncs the index up to 32 times.
+    let client = node.client_with(|config| config.deadline = kvkeep_waiting::patience()).await;
     let ns = super::namespace(&client, &layouts::any_size(4096)).await;
     let keys = payload::prefix(1, 8192);
     super::store(&ns, &keys, 1024, Durability::Cached).await;

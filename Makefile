@@ -101,7 +101,7 @@ programs:
 SUITES ?=
 
 .PHONY: test-slow
-test-slow: debug ## Run slow suites: those that CI would choose, or SUITES='s3 llama-newest'
+test-slow: debug ## Run slow suites: SUITES=--touched, SUITES='s3 llama-newest', or all in CI's order
 	@python3 -B ops/dev/ci/run_suites.py $(SUITES)
 
 .PHONY: test-random

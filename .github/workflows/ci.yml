@@ -17,15 +17,16 @@ jobs:
       # The tests create network namespaces and mounts, and keep their caches in /dev/shm.
       options: --privileged --init --shm-size 12g
     env:
-      CI_BASE: ${{ github.event.pull_request.base.sha }}
+      # After a forced push, the earlier commit is not in the history.
+      CI_BASE: ${{ github.event.pull_request.base.sha || (!github.event.forced && !github.event.created && github.event.before) || '' }}
       CACHED: |
         ~/.cache/kvkeep/dependencies
         ~/.cache/kvkeep/rocksdb
-        ~/.cache/kvkeep/suites-due
+        ~/.cache/kvkeep/suites.json
     steps:
       - uses: actions/checkout@v6
         with:
-          # The rotation of the slow suites and the tests of old releases need the history.
+          # The choice of the slow suites and the tests of old releases need the history.
           fetch-depth: 0
           persist-credentials: false
       - uses: mamba-org/setup-micromamba@v2
@@ -40,7 +41,7 @@ jobs:
           rustup component add clippy rustfmt
           ops/deps/install iproute2 python3-dev
       - run: bash .ci/run
-      # Also after a failure, so that the failed suite stays due.
+      # Also after a failure, so that the next run repeats the failed suite.
       - if: ${{ !cancelled() }}
         uses: actions/cache/save@v5
         with:

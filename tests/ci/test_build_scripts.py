@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from run_suites import ROOT
+from testbed import ROOT
 
 MANIFEST = '[package]\nname = "sample"\nedition = "2024"\n[dependencies]\nitoa = "1"\n[workspace]\n'
 

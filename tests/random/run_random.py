@@ -20,10 +20,10 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "ops/dev/ci"))
 
+from checkout import ROOT
 from random_groups import LOST_HIT_RATE, TOO_SHORT, Case, Group, Verdict, groups
 from random_tests import find
-from rotation import Suite
-from run_suites import INSTALL_MINUTES, PATIENCE, ROOT, outcome_of, say
+from suite_runner import INSTALL_MINUTES, PATIENCE, Outcome, execute, say
 
 SEED_STEP = 10_007
 """The distance between the seeds of two turns: more than any test takes, and a prime, because some tests choose by a remainder."""
@@ -89,7 +89,7 @@ def next_to_run(waiting: Sequence[Record], running: Sequence[Record], minutes_le
 
 def play(group: Group, seed: int, log: Path) -> None:
     """Runs a turn in a process of its own, whose output is the log."""
-    # At an interrupt, the runner terminates this process. The exit lets `outcome_of` end the command.
+    # At an interrupt, the runner terminates this process. The exit lets `execute` end the command.
     signal.signal(signal.SIGINT, lambda *_: None)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     sys.stdout = log.open("w")
@@ -97,10 +97,10 @@ def play(group: Group, seed: int, log: Path) -> None:
         os.dup2(sys.stdout.fileno(), descriptor)
     # The commands that repeat a failure rely on the default.
     os.environ.pop("KVKEEP_ROUNDS", None)
-    suite = Suite(group.name, group.command(seed), group.minutes, 0, [])
-    outcome = outcome_of(suite, PATIENCE * group.minutes + INSTALL_MINUTES)
-    say(outcome)
-    sys.exit(outcome != "passed")
+    say(f"{group.name}: {group.command(seed)}")
+    outcome = execute(group.command(seed), PATIENCE * group.minutes + INSTALL_MINUTES)
+    say(outcome.value)
+    sys.exit(outcome is not Outcome.PASSED)
 
 
 def cases_of(group: Group, seed: int, log: str, has_passed: bool) -> list[Case]:
@@ -221,12 +221,19 @@ def report(records: Sequence[Record]) -> bool:
     return passed > 0 and failed == 0
 
 
+def is_complete(records: Sequence[Record]) -> bool:
+    """Returns whether every group has run, and no case was too short for a result. In CI, an unlisted skip fails by itself."""
+    cases = [case for record in records for turn in record.turns for case in turn.cases]
+    return all(record.turns for record in records) and all(case.why != TOO_SHORT for case in cases)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     add = parser.add_argument
     add("names", nargs="*", metavar="GROUP", help="run only these groups, even if they install or compile much")
     add("--minutes", type=float, default=30, help="the time of the run (default: 30)")
     add("--once", action="store_true", help="give each group exactly one turn, however long that takes")
+    add("--strict", action="store_true", help="also fail if a group cannot run, or a case is too short for a result")
     add("--seed", type=int, default=secrets.randbelow(10**9), help="the seed of each first turn (default: a fresh one)")
     add("--jobs", type=int, default=len(os.sched_getaffinity(0)) + 1, help="turns at a time (default: processors + 1)")
     add("--list", action="store_true", help="print the groups and their tests instead of running them")
@@ -262,7 +269,10 @@ def main() -> None:
             record.left_out = record.left_out or "the run was interrupted"
         report(records)
         sys.exit("kvkeep: the run was interrupted")
-    sys.exit(not report(records))
+    if not report(records):
+        sys.exit(1)
+    if flags.strict and not is_complete(records):
+        sys.exit("kvkeep: --strict needs a result from everything that is listed as NOT RUN")
 
 
 if __name__ == "__main__":

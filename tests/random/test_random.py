@@ -9,9 +9,21 @@ from unittest.mock import MagicMock
 
 import pytest
 from llama_alone import comparison, rules
-from random_groups import LOST_HIT_RATE, Case, Group, LlamaAlone, Nextest, Pytest, Simulation, Verdict, groups
+from random_groups import (
+    LOST_HIT_RATE,
+    TOO_SHORT,
+    Case,
+    Group,
+    LlamaAlone,
+    Nextest,
+    Pytest,
+    Simulation,
+    Verdict,
+    groups,
+)
 from random_tests import RandomTest, definitions, drawing, find, sources
-from run_random import MAX_FAILED_TURNS, SEED_STEP, Record, Turn, cases_of, next_to_run, report, run
+from run_random import MAX_FAILED_TURNS, SEED_STEP, Record, Turn, cases_of, is_complete, next_to_run, report, run
+from suite import read_suites
 from testbed import ROOT, seed_or, seeds
 from testbed.sequences import Violation
 
@@ -240,6 +252,23 @@ def test_a_group_that_did_not_run_is_named_and_a_run_of_nothing_fails(tmp_path, 
     assert "NOT RUN: long: a turn takes about 5 minutes" in printed
     assert "NOT RUN: network: needs root" in printed
     assert report(play(tmp_path, Group("short", 0, "true")))
+
+
+def test_a_release_needs_a_result_from_every_group_and_case(tmp_path):
+    def record(*cases):
+        return Record(Group("group", 1, ""), [Turn(1, tmp_path, 1, list(cases))])
+
+    passed = Case("passes", Verdict.PASSED)
+    assert is_complete([record(passed)])
+    assert not is_complete([record(passed), Record(Group("network", 0, "true"), left_out="needs root")])
+    assert not is_complete([record(passed, Case("starved", Verdict.NOT_RUN, TOO_SHORT))])
+
+
+def test_the_release_check_runs_every_group_once_with_a_fresh_seed():
+    named = [
+        word for suite in read_suites() for word in suite.run.partition("run_random.py --once --strict")[2].split()
+    ]
+    assert sorted(named) == sorted(group.name for group in groups(ROOT, []))
 
 
 def simulate(chosen, minutes, jobs, slowness=1):

@@ -109,9 +109,13 @@ test-random: MINUTES := 30
 test-random: debug ## Run every random test with fresh seeds, and print how to repeat each failure: make test-random MINUTES=60
 	@python3 -B tests/random/run_random.py --minutes $(MINUTES) $(ARGS)
 
-.PHONY: test-all
-test-all: ## Run `make lint`, `make test` and every slow suite (needs root, and takes hours)
-	@$(MAKE) --keep-going lint test test-slow SUITES=--all
+.PHONY: release-check
+release-check: ## Run what has yet to pass on this code, and say whether it may be released (needs root; hours, or MINUTES=60)
+	@python3 -B ops/dev/ci/release_check.py $(if $(MINUTES),--minutes "$(MINUTES)") $(SUITES)
+
+.PHONY: record-release
+record-release: ## Record the names and the stored data of this commit as a release, and raise the version (or CHECKOUT=folder)
+	@tests/compatibility/record-release $(CHECKOUT)
 
 .PHONY: deny
 deny: ## Check the licences, sources and duplicates of the Rust dependencies
@@ -232,10 +236,8 @@ test-network: build ## Test clusters with delay, packet loss, partitions and los
 	@$(SCRIPT) tests/network/rounds.py --rounds $(ROUNDS) $(ARGS)
 	@$(SCRIPT) tests/network/rounds.py --idle --busy 0 --rounds $(ROUNDS) $(ARGS)
 
-# Duration of `make soak` in minutes.
-MINUTES ?= 60
-
 .PHONY: soak
+soak: MINUTES ?= 60
 soak: build debug ## Repeat the crash tests with new seeds, and check that memory stays flat: make soak MINUTES=120
 	@ops/dev/soak-cluster $(MINUTES) & cluster=$$!; status=0; ops/dev/soak $(MINUTES) || status=1; wait $$cluster && exit $$status
 

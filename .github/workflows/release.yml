@@ -8,7 +8,17 @@ permissions:
   contents: read
 
 jobs:
+  check:
+    runs-on: ubuntu-24.04
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - name: Check that every suite has passed on this code
+        run: make release-check MINUTES=0
+
   dist:
+    needs: check
     strategy:
       matrix:
         include:

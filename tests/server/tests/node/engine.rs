@@ -45,7 +45,8 @@ fn ready(engine: &Engine) {
 /// Repeats a call until it succeeds. With a short liveness timeout, a busy machine can look like a lost server.
 #[track_caller]
 fn repeat_until_served(engine: &Engine, succeeds: impl Fn() -> bool) {
-    eventually_blocking("the call succeeds", || if succeeds() { Ok(()) } else { Err(engine.describe().unwrap()) });
+    let state = || engine.describe().unwrap().to_string();
+    eventually_blocking("the call succeeds", || if succeeds() { Ok(()) } else { Err(state()) });
 }
 
 /// Returns the endpoint of the Unix socket, which does not change when the server restarts with other ports.

@@ -45,7 +45,8 @@ def git(*words: str) -> str:
 
 
 def main(program: str, choice: str | None = None) -> None:
-    turn = int(git("rev-list", "--count", "HEAD"))
+    # Committing the result of a suite must not change what that suite tests.
+    turn = int(git("rev-list", "--count", "HEAD", "--", "kvstore"))
     try:
         versions = choose(since(OLDEST[program]), choice, turn)
     except LookupError as error:
@@ -56,7 +57,7 @@ def main(program: str, choice: str | None = None) -> None:
         return
     for version in versions:
         print(
-            f"kvkeep: the old {program} is that of release {version} (turn {turn}, the number of commits)",
+            f"kvkeep: the old {program} is that of release {version} (turn {turn})",
             file=sys.stderr,
         )
         print(COMMITS[version])

@@ -18,7 +18,7 @@ VERSION = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["package
 NEXT = f"{numbers(VERSION)[0]}.{numbers(VERSION)[1] + 1}.0"
 HERE = "tests/compatibility"
 PACKAGING = ("ops/helm/kvkeep/Chart.yaml", "ops/dist/compose.yaml", "docs/getting-started/install.md")
-VERSIONED = ("Cargo.toml", "Cargo.lock", "CHANGELOG.md", *PACKAGING)
+VERSIONED = ("Cargo.toml", "Cargo.lock", *PACKAGING)
 SCRIPTS = ("record-release", "release_list.py", "releases.txt", "old-server", "old-gateway")
 STAND_INS = {
     "Makefile": "debug:\n\t@true\n",
@@ -78,6 +78,9 @@ def main(tmp_path: Path) -> Path:
             shutil.copy(ROOT / name, folder / name)
     for name in ("releases", "data"):
         (folder / HERE / name).mkdir()
+    (folder / "CHANGELOG.md").write_text(f"# Changelog\n\n## {VERSION} (unreleased)\n\n- A change.\n")
+    (folder / "kvstore").mkdir()
+    (folder / "kvstore/lib.rs").write_text("")
     git(folder, "init", "--quiet")
     commit(folder)
     return folder
@@ -119,6 +122,13 @@ def test_a_recording_adds_the_release_and_raises_the_version_everywhere(main: Pa
     for name in PACKAGING:
         assert (main / name).read_text() == (ROOT / name).read_text().replace(VERSION, NEXT), name
     assert f"\n## {NEXT} (unreleased)\n\n## {VERSION}\n" in (main / "CHANGELOG.md").read_text()
+
+
+def test_the_heading_of_a_release_may_be_final_before_it_is_recorded(main: Path) -> None:
+    replace(main / "CHANGELOG.md", " (unreleased)", "")
+    commit(main)
+    assert script(main, "record-release").returncode == 0
+    assert f"\n## {NEXT} (unreleased)\n\n## {VERSION}\n\n- A change." in (main / "CHANGELOG.md").read_text()
 
 
 def test_another_checkout_supplies_the_programs_and_files_that_are_ahead_stay_untouched(
@@ -191,13 +201,14 @@ def test_the_releases_between_the_oldest_and_the_newest_take_turns() -> None:
         choose(versions[:2], "other", 7)
 
 
-def test_each_commit_moves_the_turn_on_and_the_suite_prints_it(main: Path) -> None:
+def test_only_a_change_of_the_server_moves_the_turn_on_and_the_suite_prints_it(main: Path) -> None:
     between = since("0.2.0")[1:-1]
-    for turn in (1, 2):
+    for turn, file in ((1, "README.md"), (1, "kvstore/lib.rs"), (2, "README.md")):
         done = script(main, "old-server", "other")
         version = between[turn % len(between)]
-        assert f"release {version} (turn {turn}," in done.stderr
+        assert f"release {version} (turn {turn})" in done.stderr
         assert f"--old-programs built-{COMMITS[version]}/target/quick" in done.stdout
+        (main / file).write_text(f"changed in turn {turn}")
         commit(main)
 
 

@@ -22,7 +22,7 @@ jobs:
       CACHED: |
         ~/.cache/kvkeep/dependencies
         ~/.cache/kvkeep/rocksdb
-        ~/.cache/kvkeep/suites.json
+        ~/.cache/kvkeep/suites.jsonl
     steps:
       - uses: actions/checkout@v6
         with:

@@ -51,7 +51,7 @@ jobs:
           path: |
             ~/.cache/kvkeep/dependencies
             ~/.cache/kvkeep/rocksdb
-            ~/.cache/kvkeep/suites.json
+            ~/.cache/kvkeep/suites.jsonl
           key: kvkeep-${{ github.run_id }}
           restore-keys: kvkeep-
       - name: Prepare the container

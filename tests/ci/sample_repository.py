@@ -28,9 +28,10 @@ class Repository:
     def with_suites(cls, folder, *suites):
         self = cls(folder)
         shutil.copytree(ROOT / "ops/dev/ci", self.root / "ops/dev/ci", ignore=shutil.ignore_patterns("__pycache__"))
-        shutil.copy(ROOT / "Makefile", self.root)
+        for name in ("Makefile", ".gitattributes"):
+            shutil.copy(ROOT / name, self.root)
         self.write("ops/dev/ci/suites.toml", "[shared]\n" + "".join(suites))
-        self.write("ops/dev/ci/record.json", "{}\n")
+        self.write("ops/dev/ci/record.jsonl", "")
         for name, text in FILES.items():
             self.write(name, text)
         # Nothing is installed or compiled.

@@ -2,6 +2,7 @@
 
 import json
 import random
+from dataclasses import asdict
 
 import pytest
 import suite_runner
@@ -34,9 +35,10 @@ def pipeline(repository, minutes=600, **variables):
 
 def passed_in_order(repository, *names):
     """Commits a record in which the suites have passed on other content."""
-    fields = {"passed": True, "content": "other", "minutes": 1, "failures": 0}
-    record = {name: fields | {"ended": f"2020-01-{day:02} 00:00:00"} for day, name in enumerate(names, 1)}
-    repository.write("ops/dev/ci/record.json", json.dumps(record))
+    results = [
+        Result(name, True, f"2020-01-{day:02} 00:00:00", 1, "other", "other") for day, name in enumerate(names, 1)
+    ]
+    repository.write("ops/dev/ci/record.jsonl", "\n".join(json.dumps(asdict(result)) for result in results))
     repository.commit()
 
 
@@ -105,6 +107,16 @@ def test_a_typo_in_prose_touches_only_the_site_even_after_a_large_landing(reposi
     assert touched(clone) == ["site", "docs"]
 
 
+def test_the_change_of_a_pushed_branch_is_all_that_main_lacks(repository):
+    clone = repository.clone("developer")
+    clone.git("switch", "--create", "branch")
+    clone.write("server/a.rs", "changed")
+    clone.commit()
+    clone.git("push", "--set-upstream", "origin", "branch")
+    clone.write("NEWS.md", "")
+    assert touched(clone) == ["server", "site"]
+
+
 def test_a_fresh_clone_takes_the_last_landing_unless_a_base_is_given(repository):
     for file, seconds_later in (("connector/a.py", 86_400), ("server/a.rs", 86_400), ("NEWS.md", 3600)):
         repository.write(file, "changed")
@@ -125,7 +137,7 @@ def test_every_suite_gets_its_turn_whatever_the_changes_touch(seed):
     for run in range(len(suites)):
         changed = [f"{each.name}/a" for each in rng.sample(suites[:5], 2)]
         for each, _ in for_ci(suites, changed, results, {"code": str(run)})[:3]:
-            results[each.name] = Result(True, "other", f"{run:04}", 1, 0)
+            results[each.name] = Result(each.name, True, f"{run:04}", 1, "other", "other")
     assert results.keys() == {each.name for each in suites}
 
 
@@ -155,9 +167,9 @@ def test_a_suite_that_hangs_fails_even_if_it_ignores_the_request_to_stop(monkeyp
 def test_a_suite_that_outlasts_the_run_is_stopped_and_has_no_result(tmp_path, monkeypatch):
     monkeypatch.setattr(suite_runner, "OVERTIME_MINUTES", 0)
     monkeypatch.setattr(suite_runner.checkout, "content", dict)
-    record = Record(tmp_path / "record.json")
+    record = Record(tmp_path / "record.jsonl")
     runner = Runner(0.01, record)
     runner.run(Suite("slow", "sleep 600", 0.001))
     assert "slow: NOT FINISHED" in runner.lines[0]
     assert not runner.has_failed
-    assert record.results == {}
+    assert record.results == []

@@ -14,6 +14,7 @@ SUITES = [
     suite("identities", paths=["docs/guide.md#tables"]),
     suite("docs", 30, paths=["docs/*.md#examples"]),
 ]
+RECORD = "ops/dev/ci/record.jsonl"
 ALL = ["test", "engine", "identities", "docs"]
 
 
@@ -60,12 +61,12 @@ CHANGES = {
     "a suite's command": (lambda r: r.replace("ops/dev/ci/suites.toml", "echo docs", "echo  docs"), ["test", "docs"]),
     "a suite's time": (lambda r: r.replace("ops/dev/ci/suites.toml", "= 30", "= 31"), ["test"]),
     "code that no suite names": (lambda r: r.write("server/a.rs", "changed"), ALL),
-    "a file that git does not track": (lambda r: r.write("server/b.rs", ""), ALL),
+    "a new file": (lambda r: r.write("server/b.rs", ""), ALL),
     "a deleted file": (lambda r: (r.root / "server/a.rs").unlink(), ALL),
     "a renamed file": (lambda r: r.git("mv", "server/a.rs", "server/b.rs"), ALL),
     "a file's mode": (lambda r: (r.root / "server/a.rs").chmod(0o755), ALL),
     "a file that git ignores": (lambda r: r.write("target/a", ""), []),
-    "a commit": (lambda r: r.commit(), []),
+    "only the record": (lambda r: None, []),
 }
 
 
@@ -74,6 +75,7 @@ def test_a_change_voids_the_suites_that_depend_on_it(repository, name):
     change, voided = CHANGES[name]
     assert repository.make("release-check")
     change(repository)
+    repository.commit()
     assert repository.make("release-check")
     assert repository.ran == voided
 
@@ -88,8 +90,30 @@ def test_a_failure_is_not_repeated_until_the_code_changes(repository):
     assert states(repository)["engine"] == "FAILED"
 
     repository.write("connector/a.py", "mended")
+    repository.commit()
     assert repository.make("release-check")
-    assert "after it had failed" not in repository.printed
+    assert "also failed" not in repository.printed
+
+    repository.write("connector/a.py", "")
+    repository.commit()
+    assert not repository.make("release-check")
+    assert states(repository)["engine"] == "FAILED"
+
+
+def test_an_edit_of_the_manual_does_not_hide_a_failure_of_the_tests(repository):
+    (repository.folder / "test-fails").touch()
+    assert not repository.make("release-check")
+    (repository.folder / "test-fails").unlink()
+    repository.replace("docs/guide.md", "Some prose", "Other prose")
+    repository.commit()
+    assert repository.make("release-check")
+    assert re.search(r"^test +passed .* also failed on this code", repository.printed, re.MULTILINE)
+
+
+def test_a_failure_counts_although_the_suite_leaves_a_file_behind(tmp_path):
+    repository = Repository.with_suites(tmp_path, suite("crashes", then="touch core; false"))
+    assert not repository.make("release-check")
+    assert states(repository) == {"crashes": "FAILED"}
 
 
 def test_a_failed_suite_can_be_named_and_the_table_keeps_its_failure(repository):
@@ -99,7 +123,7 @@ def test_a_failed_suite_can_be_named_and_the_table_keeps_its_failure(repository)
     (repository.folder / "engine-fails").unlink()
     assert repository.make("release-check", "SUITES=engine")
     assert repository.ran == ["engine"]
-    assert re.search(r"^engine +passed .* after it had failed on this content \(1x\)", repository.printed, re.MULTILINE)
+    assert re.search(r"^engine +passed .* also failed on this code \(1x\)", repository.printed, re.MULTILINE)
 
 
 def test_no_suite_runs_on_the_programs_of_an_earlier_build(repository):
@@ -118,21 +142,42 @@ def test_a_suite_must_skip_nothing_and_takes_no_settings_that_narrow_it(tmp_path
     assert variables.keys().isdisjoint([*narrowing, "MINUTES", "MAKEFLAGS"])
 
 
-def test_a_pass_does_not_count_if_the_code_changed_while_the_suite_ran(tmp_path):
-    repository = Repository.with_suites(tmp_path, suite("edits", then="echo more >>server/a.rs"))
+def test_nothing_counts_once_the_code_differs_from_what_was_built(tmp_path):
+    pulls = suite("pulls", then="echo more >>server/a.rs; git -c user.name=a -c user.email=a@localhost commit -am More")
+    repository = Repository.with_suites(tmp_path, pulls, suite("later"))
     assert not repository.make("release-check")
     assert "server/a.rs changed meanwhile" in repository.printed
-    repository.git("restore", "server/a.rs")
-    assert not repository.make("release-check", "MINUTES=0")
+    assert repository.ran == ["pulls"]
+    assert (repository.root / RECORD).read_text() == ""
 
 
-def test_a_suite_that_tests_the_last_commit_waits_for_the_commit(tmp_path):
-    repository = Repository.with_suites(tmp_path, suite("installs", more="clones = true"))
-    repository.write("server/a.rs", "changed")
-    assert not repository.make("release-check")
-    assert repository.ran == []
-    repository.commit()
+@pytest.mark.parametrize("file", ["server/a.rs", "check.log"])
+def test_only_a_commit_is_checked_and_released(repository, file):
     assert repository.make("release-check")
+    repository.write(file, "changed")
+    assert not repository.make("release-check", "SUITES=engine")
+    assert repository.ran == []
+    assert f"until {file} is committed" in repository.printed
+
+
+def test_git_merges_the_records_of_two_machines(repository):
+    other = repository.clone("other")
+    for each, names in ((repository, "test docs"), (other, "engine identities")):
+        assert not each.make("release-check", f"SUITES={names}")
+        each.commit()
+    other.git("pull", "--no-rebase", "--no-edit")
+    assert other.make("release-check", "MINUTES=0")
+
+
+def test_a_suite_that_never_fits_into_the_minutes_is_named(repository):
+    assert not repository.make("release-check", "MINUTES=20", "SUITES=docs")
+    assert "docs, needs about 30 minutes" in repository.printed
+
+
+def test_a_second_check_in_the_checkout_is_refused(tmp_path):
+    repository = Repository.with_suites(tmp_path, suite("nests", then="! make release-check >../second 2>&1"))
+    assert repository.make("release-check")
+    assert "another release check is running" in (tmp_path / "second").read_text()
 
 
 @pytest.mark.parametrize("ending", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
@@ -153,15 +198,15 @@ def test_an_interruption_keeps_the_passes_and_ends_the_running_suite(tmp_path, e
 @pytest.mark.parametrize(
     ("words", "record", "error"),
     [
-        ("MINUTES=-1", "{}", "must be 0 or more"),
-        ("MINUTES=soon", "{}", "invalid float value: 'soon'"),
-        ("SUITES=absent", "{}", "there is no suite absent"),
-        ("MINUTES=5", "<<<<<<< HEAD", "is no record of suites"),
-        ("MINUTES=5", '{"test": {"passed": true}}', "is no record of suites"),
+        ("MINUTES=-1", "", "must be 0 or more"),
+        ("MINUTES=soon", "", "invalid float value: 'soon'"),
+        ("SUITES=absent", "", "there is no suite absent"),
+        ("MINUTES=5", "<<<<<<< HEAD", "line 1 of"),
+        ("MINUTES=5", '{"suite": "test"}', "line 1 of"),
     ],
 )
 def test_bad_input_is_named_and_the_record_is_kept(repository, words, record, error):
-    file = repository.write("ops/dev/ci/record.json", record)
+    file = repository.write(RECORD, record)
     assert not repository.make("release-check", words)
     assert error in repository.printed
     assert file.read_text() == record

@@ -12,7 +12,7 @@ import sys
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[3]
-RELEASE_RECORD = "ops/dev/ci/record.json"
+RELEASE_RECORD = "ops/dev/ci/record.jsonl"
 """It describes the content, and is therefore no part of it."""
 LANDING_SECONDS = 3 * 3600
 """Git does not record which commits landed together, so those within this time of the last one count as one change."""
@@ -61,9 +61,9 @@ def read(name: str) -> bytes | None:
 
 
 def content() -> dict[str, str]:
-    """Returns a digest of each file that git does not ignore, committed or not, and of each part of a page."""
+    """Returns a digest of each file that git tracks, as it is in the checkout, and of each part of a page."""
     digests = {}
-    for name in names_from("ls-files", "--cached", "--others", "--exclude-standard"):
+    for name in names_from("ls-files"):
         data = read(name)
         if data is None:
             continue
@@ -89,7 +89,7 @@ def changed_since(base: str) -> list[str]:
 def last_change(base: str | None) -> tuple[str, list[str]]:
     """Returns where the change begins, and what it has changed.
 
-    Without a base, the change is the work that is not pushed yet. If there is none, it is the last landing.
+    Without a base, the change is the work that the remote's main branch lacks. If there is none, it is the last landing.
     """
     if base:
         commit = commit_from("rev-parse", "--verify", "--end-of-options", f"{base}^{{commit}}")
@@ -99,11 +99,11 @@ def last_change(base: str | None) -> tuple[str, list[str]]:
             )
         return base, changed_since(commit)
 
-    pushed = commit_from("merge-base", "HEAD", "@{upstream}") or commit_from("merge-base", "HEAD", "origin/HEAD")
-    if changed := changed_since(pushed or "HEAD"):
-        return (pushed or "HEAD")[:8], changed
+    fork = commit_from("merge-base", "HEAD", "origin/HEAD") or commit_from("merge-base", "HEAD", "@{upstream}")
+    if changed := changed_since(fork or "HEAD"):
+        return (fork or "HEAD")[:8], changed
 
     landed = int(git("log", "-1", "--format=%ct") or 0)
     if commit := commit_from("rev-list", "--first-parent", "-1", f"--min-age={landed - LANDING_SECONDS}", "HEAD"):
         return commit[:8], changed_since(commit)
-    return "the beginning of this clone's history", list(content())
+    return "the beginning of this clone's history, which `git fetch --unshallow` may extend", list(content())

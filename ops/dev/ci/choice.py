@@ -13,9 +13,8 @@ def touched(suites: Iterable[Suite], changed: Sequence[str]) -> list[Suite]:
     return sorted(found, key=lambda suite: suite.minutes)
 
 
-def newest_results(*records: Mapping[str, Result]) -> dict[str, Result]:
-    entries = [entry for record in records for entry in record.items()]
-    return dict(sorted(entries, key=lambda entry: entry[1].ended))
+def last_results(results: Iterable[Result]) -> dict[str, Result]:
+    return {result.suite: result for result in sorted(results, key=lambda result: result.ended)}
 
 
 def for_ci(

@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 import checkout
-from choice import for_ci, newest_results, touched
+from choice import for_ci, last_results, touched
 from suite import Suite, read_suites
 from suite_results import Record
 from suite_runner import TEST_MINUTES, Runner, say, stop_on_signals
@@ -16,7 +16,7 @@ from suite_runner import TEST_MINUTES, Runner, say, stop_on_signals
 def record_of_ci() -> Record:
     """It is outside of the checkout, because each run of CI has a new one."""
     cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
-    return Record(cache / "kvkeep/suites.json")
+    return Record(cache / "kvkeep/suites.jsonl")
 
 
 def named(suites: list[Suite], names: list[str]) -> list[Suite]:
@@ -34,7 +34,7 @@ def choose(flags: argparse.Namespace) -> list[tuple[Suite, str]]:
     print(f"kvkeep: {sum('.md#' not in name for name in changed)} files have changed since {base}", file=sys.stderr)
     if flags.touched:
         return [(suite, "touched") for suite in touched(suites, changed)]
-    results = newest_results(Record(checkout.ROOT / checkout.RELEASE_RECORD).results, record_of_ci().results)
+    results = last_results(Record(checkout.ROOT / checkout.RELEASE_RECORD).results + record_of_ci().results)
     return for_ci(suites, changed, results, checkout.content())
 
 
@@ -49,7 +49,12 @@ def main() -> None:
     add("--within", type=float, default=math.inf, metavar="MINUTES", help="start no suite that would end later")
     add("--after", type=float, default=0, metavar="MINUTES", help="the time that `make test` took")
     flags = parser.parse_args()
+    if bool(flags.names) + flags.all + flags.touched > 1:
+        parser.error("give only one of these: names of suites, --all, --touched")
     chosen = choose(flags)
+    if not chosen:
+        say("the change touches no slow suite")
+        return
     if flags.list:
         for suite, reason in chosen:
             print(f"{suite.name:24} {suite.minutes:3g} min  {reason}".rstrip())
@@ -60,7 +65,7 @@ def main() -> None:
     if flags.after:
         runner.learn(TEST_MINUTES, flags.after)
     left_out = runner.run_all(suite for suite, _ in chosen)
-    say(f"{len(runner.lines)} of {len(chosen)} suites have run")
+    print()
     for line in runner.lines:
         say(line)
     for suite, reason in chosen:

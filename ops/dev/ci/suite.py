@@ -42,7 +42,6 @@ class Suite:
     minutes: float
     paths: Sequence[str] = ()
     when: When = When.IN_TURN
-    clones: bool = False
 
     def is_touched_by(self, changed: Iterable[str]) -> bool:
         test_files = [word for word in self.run.split() if word.endswith(".py")]
@@ -56,6 +55,11 @@ class Suite:
         lines = [f"{content[name]} {name}" for name in sorted(content) if self.depends_on(name)]
         text = "\0".join([self.run, *lines])
         return hashlib.sha256(text.encode(errors="surrogateescape")).hexdigest()[:20]
+
+
+def code_digest(content: Mapping[str, str]) -> str:
+    """Identifies the files on which every suite depends."""
+    return Suite("", "", 0).digest(content)
 
 
 def expand(pattern: str, shared: Mapping[str, list[str]]) -> list[str]:

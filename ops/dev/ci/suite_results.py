@@ -1,57 +1,61 @@
-"""A record of the last result of each suite. The release check commits its record, and CI keeps another in its cache."""
+"""A record of the last results of each suite. The release check commits its record, and CI keeps another in its cache."""
 
 import json
 import os
 import sys
 from dataclasses import asdict, dataclass
-from datetime import UTC, datetime
 from pathlib import Path
+
+KEPT_RESULTS = 8
+"""For each suite."""
 
 
 @dataclass(frozen=True)
 class Result:
+    suite: str
     passed: bool
-    content: str
-    """The digest of what the suite depended on."""
     ended: str
     """The time in UTC, in a form that sorts."""
     minutes: float
-    failures: int
-    """How often the suite has failed on this content. A later pass does not hide them."""
+    content: str
+    """The digest of all that the suite depended on."""
+    code: str
+    """The digest of the code alone, so that an edit of the manual does not hide a failure."""
 
 
 class Record:
+    """A file with one result in each line, so that git can merge the results of two machines."""
+
     def __init__(self, file: Path) -> None:
-        self.file = file
+        self._file = file
         self.results = self._read()
+        """The oldest first."""
 
-    def _read(self) -> dict[str, Result]:
-        if not self.file.exists():
-            return {}
-        try:
-            return {name: Result(**fields) for name, fields in json.loads(self.file.read_bytes()).items()}
-        except (ValueError, TypeError, AttributeError) as error:
-            sys.exit(f"kvkeep: {self.file} is no record of suites ({error}). Restore it, or delete it to begin anew")
+    def _read(self) -> list[Result]:
+        lines = self._file.read_bytes().splitlines() if self._file.exists() else []
+        results = []
+        for number, line in enumerate(lines, 1):
+            try:
+                results += [Result(**json.loads(line))] if line.strip() else []
+            except (ValueError, TypeError) as error:
+                sys.exit(
+                    f"kvkeep: line {number} of {self._file} is no result of a suite ({error}). Correct or delete it"
+                )
+        return sorted(dict.fromkeys(results), key=lambda result: result.ended)
 
-    def on_content(self, name: str, digest: str) -> Result | None:
-        result = self.results.get(name)
-        return result if result and result.content == digest else None
+    def of(self, suite: str) -> list[Result]:
+        return [result for result in self.results if result.suite == suite]
 
-    def add(self, name: str, digest: str, passed: bool, minutes: float) -> None:
+    def on_content(self, suite: str, digest: str) -> Result | None:
+        """Returns the last result on this content."""
+        return next((result for result in reversed(self.of(suite)) if result.content == digest), None)
+
+    def add(self, result: Result) -> None:
         # Another run may have added results while this suite ran.
-        self.results = self._read()
-        before = self.on_content(name, digest)
-        failures = before.failures if before else 0
-        if not passed:
-            failures += 1
-        ended = datetime.now(UTC).strftime("%Y-%m-%d %H:%M:%S")
-        self.results[name] = Result(passed, digest, ended, round(minutes, 1), failures)
-        self._write()
-
-    def _write(self) -> None:
-        # One line for each suite keeps a diff readable.
-        lines = [f"  {json.dumps(name)}: {json.dumps(asdict(self.results[name]))}" for name in sorted(self.results)]
-        self.file.parent.mkdir(parents=True, exist_ok=True)
-        partial = self.file.with_suffix(f".{os.getpid()}")
-        partial.write_text("{\n" + ",\n".join(lines) + "\n}\n")
-        partial.replace(self.file)
+        self.results = [*self._read(), result]
+        for dropped in self.of(result.suite)[:-KEPT_RESULTS]:
+            self.results.remove(dropped)
+        self._file.parent.mkdir(parents=True, exist_ok=True)
+        partial = self._file.with_suffix(f".{os.getpid()}")
+        partial.write_text("".join(f"{json.dumps(asdict(each))}\n" for each in self.results))
+        partial.replace(self._file)

@@ -7,12 +7,13 @@ import signal
 import subprocess
 import time
 from collections.abc import Iterable
+from datetime import UTC, datetime
 from enum import Enum
 from pathlib import Path
 
 import checkout
-from suite import Suite, When
-from suite_results import Record
+from suite import Suite, When, code_digest
+from suite_results import Record, Result
 
 TEST_MINUTES = 10
 """The time of `make test` after `make debug`, on a machine on which the suites take the times in suites.toml."""
@@ -82,11 +83,13 @@ class Runner:
     def __init__(self, within_minutes: float, record: Record | None = None, logs: Path | None = None) -> None:
         self._end = time.monotonic() + 60 * within_minutes
         self._record = record
+        self._content = checkout.content() if record else {}
+        """What the programs were built from. A result counts only while the checkout has this content."""
         self._logs = logs
         self._expected_minutes = 0.0
         self._actual_minutes = 0.0
         self.lines: list[str] = []
-        """What became of each suite that was started."""
+        """What became of each suite for which there was time."""
         self.has_failed = False
 
     def learn(self, expected_minutes: float, actual_minutes: float) -> None:
@@ -104,17 +107,19 @@ class Runner:
         """Returns the suites for which no time was left."""
         left_out = []
         for suite in suites:
-            if suite.when is When.ALWAYS or self.minutes_for(suite) <= self.minutes_left():
-                self.run(suite)
-            else:
+            if suite.when is not When.ALWAYS and self.minutes_for(suite) > self.minutes_left():
                 left_out.append(suite)
+            elif edited := self._edited_file(suite):
+                self._note(f"{suite.name}: NOT RUN, because {edited} has changed since this run began")
+                self.has_failed = True
+            else:
+                self.run(suite)
         return left_out
 
     def run(self, suite: Suite) -> None:
         own_limit = PATIENCE * self.minutes_for(suite) + INSTALL_MINUTES
         run_limit = math.inf if suite.when is When.ALWAYS else self.minutes_left() + OVERTIME_MINUTES
         log = self._logs / f"{suite.name}.log" if self._logs else None
-        before = checkout.content() if self._record else {}
         say(f"{suite.name}: {suite.run}")
         began = time.monotonic()
         outcome = execute(suite.run, min(own_limit, run_limit), log)
@@ -129,15 +134,26 @@ class Runner:
             if log:
                 print(*log.read_text(errors="replace").splitlines()[-LAST_LINES:], sep="\n")
                 line += f". Its output is in {os.path.relpath(log, checkout.ROOT)}"
-        if self._record and outcome is not Outcome.STOPPED:
-            if edited := edited_since(before, suite):
-                line += f". This does not count, because {edited[0]} changed meanwhile"
-            else:
-                self._record.add(suite.name, suite.digest(before), outcome is Outcome.PASSED, minutes)
+        if edited := self._edited_file(suite):
+            line += f". This does not count, because {edited} changed meanwhile"
+        elif self._record and outcome is not Outcome.STOPPED:
+            result = Result(
+                suite=suite.name,
+                passed=outcome is Outcome.PASSED,
+                ended=datetime.now(UTC).strftime("%Y-%m-%d %H:%M:%S"),
+                minutes=round(minutes, 1),
+                content=suite.digest(self._content),
+                code=code_digest(self._content),
+            )
+            self._record.add(result)
+        self._note(line)
+
+    def _edited_file(self, suite: Suite) -> str | None:
+        if not self._record:
+            return None
+        differences = self._content.items() ^ checkout.content().items()
+        return min((name for name, _ in differences if suite.depends_on(name)), default=None)
+
+    def _note(self, line: str) -> None:
         say(line)
         self.lines.append(line)
-
-
-def edited_since(before: dict[str, str], suite: Suite) -> list[str]:
-    differences = before.items() ^ checkout.content().items()
-    return sorted(name for name, _ in differences if suite.depends_on(name))

@@ -862,10 +862,13 @@ class Namespace:
         """Renews a lease in the background, until it is released or reaches the server's `limits.max_lease_life_ms`."""
     def release(self, leases: int | Sequence[int] = (), *, requests: Sequence[bytes | str] = ()) -> None:
         """Ends leases, by lease id or by request id. Returns at once and does not fail if the server is unreachable."""
-    def report_prompt(self, prefix: CachedPrefix | None, *, blocks: int, own: int, requested: int = 0, loaded: int = 0) -> None:
+    def report_prompt(
+        self, prefix: CachedPrefix | None, *, blocks: int, own: int, requested: int = 0, loaded: int = 0, unvouched_tokens: int = 0
+    ) -> None:
         """Adds a prompt to the hit rate, and returns at once. `prefix` is the result of its lookup with `statuses` and `Call.reported`, or
         None if that came too late. The others count blocks from the prompt's beginning: all that were looked up, those in the engine's
-        own cache, and the ends of its load and of what has arrived."""
+        own cache, and the ends of its load and of what has arrived. `unvouched_tokens` were not saved, because they depend on KV cache
+        from a source that the connector cannot vouch for. With `blocks=0`, only those are reported."""
     def touch(self, keys: Keys, *, key_len: int | None = None, call: Call | None = None) -> int:
         """Counts as a use of the blocks for the eviction policy. Returns how many of them are cached."""
     def get_into(

@@ -25,7 +25,7 @@ impl Namespace {
         self.engine()?.keep_renewed(lease.into()).map_err(|e| raise(&e))
     }
 
-    #[pyo3(signature = (prefix, *, blocks, own, requested = 0, loaded = 0))]
+    #[pyo3(signature = (prefix, *, blocks, own, requested = 0, loaded = 0, unvouched_tokens = 0))]
     fn report_prompt(
         &self,
         prefix: Option<&crate::results::CachedPrefix>,
@@ -33,7 +33,9 @@ impl Namespace {
         own: u32,
         requested: u32,
         loaded: u32,
+        unvouched_tokens: u32,
     ) -> PyResult<()> {
+        self.engine()?.report_unvouched(unvouched_tokens).map_err(|e| raise(&e))?;
         // A query that the server has refused as invalid does not count.
         let Ok(prefix) = prefix.map(|prefix| prefix.0.as_ref()).transpose() else { return Ok(()) };
         let outcome = kvkeep_client::PromptOutcome { blocks, own, requested, loaded };

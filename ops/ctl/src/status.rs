@@ -113,6 +113,7 @@ pub fn benefit(
         "load_ms": load_ms,
         "timed_tokens": timed,
         "late_lookups": count("late_lookups"),
+        "unvouched_tokens": count("unvouched_tokens"),
         "models": show::list(traffic, |m| fields!(m =>
             tenant, model, lookups, lookup_tokens,
             hit_percent: percent(m.found.iter().map(|found| found.tokens).sum(), m.lookup_tokens),
@@ -188,6 +189,10 @@ fn text(status: &Value) -> String {
                 late => format!("{}, after which the engines computed the prompt", lookups(late)),
             },
         );
+    }
+    if count("unvouched_tokens") > 0 {
+        let why = "they depend on another connector, whose load failed or which is not in trusted_connectors";
+        line("not saved", format!("{}: {why}", tokens("unvouched_tokens")));
     }
     if let Some(next) = benefit["timing_advice"].as_str().or(status["next_step"].as_str()) {
         line("next step", printable(next));
@@ -343,6 +348,13 @@ too late    no lookup, as far as the engines reported
             "{two}"
         );
         assert!(two.contains("qwen "), "{two}");
+    }
+
+    #[test]
+    fn tokens_that_engines_cannot_vouch_for_are_shown_only_if_there_are_any() {
+        let some = text(&status(&[("unvouched_tokens", 1280)], &[], &[]));
+        assert!(some.contains("not saved  1,280 tokens: they depend on another connector"), "{some}");
+        assert!(!text(&status(&[], &[], &[])).contains("not saved"));
     }
 
     #[test]

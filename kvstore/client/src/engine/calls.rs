@@ -129,6 +129,18 @@ impl Engine {
         Ok(())
     }
 
+    /// Tells the server in the background that these tokens were not saved, because their KV cache depends on a source that the
+    /// connector cannot vouch for.
+    ///
+    /// # Errors
+    /// `config` if no engine can run in this process.
+    pub fn report_unvouched(&self, tokens: u32) -> Result<()> {
+        if tokens > 0 {
+            self.state()?.release(std::iter::once(Release::UnvouchedTokens(tokens)));
+        }
+        Ok(())
+    }
+
     /// Reads parts into regions and waits for the result, see [`Self::submit_get`].
     ///
     /// # Errors

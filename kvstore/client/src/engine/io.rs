@@ -77,6 +77,7 @@ pub(super) enum Release {
     Request(RequestId),
     /// It usually follows the release of its lease, and then shares that call.
     Report(Box<v1::PromptReport>),
+    UnvouchedTokens(u32),
 }
 
 impl Io {
@@ -114,7 +115,7 @@ impl Io {
             }
         };
         let left = until.saturating_duration_since(Instant::now());
-        let calling = method(namespace, call.clone().within(left));
+        let calling = method(Namespace { only_epoch: Some(epoch), ..namespace }, call.clone().within(left));
         let answer = match tokio::time::timeout_at((until + GRACE).into(), calling).await {
             Ok(answer) => answer,
             Err(_) => {
@@ -125,8 +126,8 @@ impl Io {
         self.check_result(answer, epoch)
     }
 
-    /// Runs a lookup, and repeats it if it is the call that notices a restart or a change of the node.
-    async fn run_lookup<T, F>(
+    /// Runs a call, and repeats it if it is the one that notices a restart or a change of the node.
+    pub(super) async fn run_across_restart<T, F>(
         &self,
         call: &Call,
         until: Instant,
@@ -145,7 +146,7 @@ impl Io {
     fn check_result<T>(&self, answer: Result<T>, epoch: u64) -> Result<Result<T, Miss>> {
         let miss = match answer {
             // The server restarted. The handle may be invalid there or name another namespace.
-            Ok(_) if self.client.server_epoch() != epoch => Miss::of(MissReason::Restart),
+            _ if self.client.server_epoch() != epoch => Miss::of(MissReason::Restart),
             Ok(answer) => return Ok(Ok(answer)),
             Err(e) => Miss::from_error(e)?,
         };
@@ -173,7 +174,7 @@ impl Io {
         let method = async |ns: Namespace, call: Call| ns.lookup_many(queries, &call).await;
         let answer = match self.refused_before(queries) {
             Some(miss) => Err(miss),
-            None => self.run_lookup(call, until, method).await?,
+            None => self.run_across_restart(call, until, method).await?,
         };
         let results = match answer {
             Err(miss) => return Ok(queries.iter().map(|q| Ok(miss.cached_prefix(q.status_count()))).collect()),
@@ -217,7 +218,7 @@ impl Io {
             return Ok(Err(miss));
         }
         let method = async |ns: Namespace, call: Call| ns.lookup_mapped(query, &call).await;
-        let answer = self.run_lookup(call, until, method).await?;
+        let answer = self.run_across_restart(call, until, method).await?;
         answer.as_ref().err().into_iter().for_each(|miss| self.note_refusal(miss));
         self.check_after(answer.as_ref().ok().and_then(|mapped| mapped.found.reason));
         Ok(answer)
@@ -231,6 +232,9 @@ impl Io {
                 Release::Lease(id) => request.lease_ids.push(id.0),
                 Release::Request(id) => request.request_ids.push(Bytes::copy_from_slice(id.as_bytes())),
                 Release::Report(report) => request.prompts.push(*report),
+                Release::UnvouchedTokens(more) => {
+                    request.unvouched_tokens = request.unvouched_tokens.saturating_add(more);
+                }
             }
         }
         request.lease_ids.iter().for_each(|lease| self.renewals.stop(LeaseId(*lease)));

@@ -297,6 +297,7 @@ impl ClientInner {
             reservation_ids: reservation_ids.clone(),
             request_ids: request_ids.clone(),
             prompts: Vec::new(),
+            unvouched_tokens: 0,
         };
         let reply = self.call(call, request).await;
         match reply {

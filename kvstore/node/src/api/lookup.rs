@@ -370,6 +370,7 @@ impl Api {
         let leases: Vec<_> = request.lease_ids.into_iter().map(LeaseId).collect();
         let mut released = self.end_leases(call, &leases, &requests);
         released += self.blocks.abandon(call.caller, request.reservation_ids.into_iter().map(ReservationId));
+        self.telemetry.counters.unvouched_tokens.add(u64::from(request.unvouched_tokens));
         request.prompts.iter().try_for_each(|report| self.count_report(call, report))?;
         Ok(v1::ReleaseReply { released })
     }

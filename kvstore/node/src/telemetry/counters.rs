@@ -88,6 +88,8 @@ kvkeep_store::counters! {
     load_us => "kvkeep_load_us_total",
     /// Lookups whose result came too late for the engine, which computed the prompt.
     late_lookups => "kvkeep_late_lookups_total",
+    /// Tokens that engines have not saved, because they depend on a load of another connector that failed or is not trusted.
+    unvouched_tokens => "kvkeep_unvouched_tokens_total",
     /// Lookups and touches that were written to the trace (`record.dir`).
     recorded_prompts => "kvkeep_recorded_prompts_total",
     /// Lookups and touches that are missing in the trace, because its disk was too slow or a write failed.

@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import grpc
-from stock.messages import method
+from stock.messages import Message, method
 from testbed import ROOT, Kvkeepd, clean_environment, program
 from testbed.waiting import FACTOR
 
@@ -104,7 +104,7 @@ class StockClient(Client):
     def prepare(self) -> None:
         self._channel = self._channel or grpc.insecure_channel(self.proxy.address, list(CHANNEL_OPTIONS.items()))
 
-    def _call(self, method_name: str, **fields: object):
+    def _call(self, method_name: str, **fields: object) -> Message:
         called = method(method_name)
         stub = self._channel.unary_unary(called.path, called.encode, called.reply.FromString)
         return stub.future(fields, timeout=DEADLINE_SECONDS, wait_for_ready=True).result()
@@ -113,23 +113,56 @@ class StockClient(Client):
         try:
             return {"outcome": "done"} | getattr(self, how)({"handle": self._handle, "session_id": subject}, **op)
         except grpc.RpcError as error:
-            if error.code() == grpc.StatusCode.NOT_FOUND and how != "save":
-                return {"outcome": "absent"}
+            is_block_missing = "index_in_append" in error.details()
+            must_succeed = how == "save" and "if_revision" not in op
+            refusals = {
+                "NOT_FOUND": "absent",
+                "ABORTED": "conflict",
+                "INVALID_ARGUMENT": how == "truncate" and "too_short",
+            }
+            if (outcome := refusals.get(error.code().name)) and not is_block_missing and not must_succeed:
+                return {"outcome": outcome}
             return {"outcome": "unknown", "error": f"{error.code().name}: {error.details()}"}
 
-    def save(self, name, tokens, blocks, replace):
+    def save(self, name, tokens, blocks, replace, **guard):
         conversation = {"token_ids": transcripts.token_ids(tokens), "keys": transcripts.keys(tokens, blocks)}
-        saved = self._call("Sessions.Save", name=name, replace=replace, durability="DURABILITY_DURABLE", **conversation)
-        return {"blocks": blocks - saved.missing_blocks, "missing_blocks": saved.missing_blocks}
+        options = guard or {"durability": "DURABILITY_DURABLE"}
+        saved = self._call("Sessions.Save", name=name, replace=replace, **conversation, **options)
+        return {"blocks": blocks - saved.missing_blocks, "missing_blocks": saved.missing_blocks} | _seen(saved.session)
+
+    def append(self, name, from_token, from_block, turn, blocks, content, **guard):
+        turns = [(0, from_token), turn]
+        appended = self._call(
+            "Sessions.Append",
+            name=name,
+            from_block=from_block,
+            keys=transcripts.keys(turns, blocks, from_block),
+            from_token=from_token,
+            token_ids=transcripts.token_ids(turns, from_token),
+            content=[{"first_token": at, "tokens": 1, "content_id": b"%d" % label} for label, at in content],
+            is_large=True,
+            **guard,
+        )
+        return {"seen": {"revision": appended.revision}}
+
+    def truncate(self, name, **fields):
+        self._call("Sessions.Truncate", name=name, **fields)
+        return {}
+
+    def delete(self, name, **guard):
+        return {"outcome": "done" if self._call("Sessions.Delete", name=name, **guard).deleted else "absent"}
 
     def get(self, name):
-        info = self._call("Sessions.Get", name=name).session
-        return {"seen": {"length": info.tokens, "blocks": info.blocks, "uid": str(info.uid)}}
+        return _seen(self._call("Sessions.Get", name=name).session)
 
     def kill(self) -> None:
         if channel := self._channel:
             self._channel = None
             channel.close()
+
+
+def _seen(info: Message) -> dict:
+    return {"seen": {"length": info.tokens, "blocks": info.blocks, "uid": str(info.uid), "revision": info.revision}}
 
 
 class CommandClient(Client):

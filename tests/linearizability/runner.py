@@ -75,6 +75,7 @@ def totals(history: History) -> Counter[str]:
         counts["paused"] += bool(entry.notes) and not entry.is_killed
         if entry.op["outcome"] == "done":
             counts.update(["succeeded", f"{history.model}: {entry.how}"])
+            counts["guarded by a revision"] += "if_revision" in entry.op
             counts["overlapped a change"] += any(not other.is_read and other.may_act_during(entry) for other in others)
             counts["read in several pages"] += entry.how in ("tokens", "keys") and entry.steps > 2
         elif not entry.is_known and not entry.is_killed:

@@ -9,7 +9,13 @@ from linearizability import transcripts
 
 NAMESPACE = "histories"
 BLOCK_BYTES = 64
-REFUSALS = {"unknown_session": "absent"}
+REFUSALS = {
+    "append": {"conflict": "conflict"},
+    "create_by_fork": {"conflict": "exists"},
+    "truncate": {"invalid_argument": "too_short"},
+    "fork": {"invalid_argument": "too_short"},
+}
+"""The errors that are an outcome in the model."""
 
 
 def connect(endpoint: str, deadline: float) -> kvkeep.Namespace:
@@ -25,6 +31,10 @@ def connect(endpoint: str, deadline: float) -> kvkeep.Namespace:
     return client.namespace(NAMESPACE, layout, "weights")
 
 
+def revision_of(result: object) -> dict:
+    return {"revision": getattr(result, "revision", None)}
+
+
 class SdkCalls:
     """Each method returns the fields that it adds to its operation in the history."""
 
@@ -32,16 +42,10 @@ class SdkCalls:
         self._sessions = sessions
 
     def run(self, how: str, session: str, op: dict) -> dict:
-        refusals = {
-            "append": {"conflict": "conflict"},
-            "create_by_fork": {"conflict": "exists"},
-            "truncate": {"invalid_argument": "too_short"},
-            "fork": {"invalid_argument": "too_short"},
-        }
         try:
             return {"outcome": "done"} | (getattr(self, how)(session, **op) or {})
         except kvkeep.Error as error:
-            outcome = (REFUSALS | refusals.get(how, {})).get(error.kind)
+            outcome = ({"unknown_session": "absent"} | REFUSALS.get(how, {})).get(error.kind)
             is_block_missing = "index_in_append" in error.context
             if not outcome or is_block_missing or how == "save":
                 return {"outcome": "unknown", "error": f"{error.kind}: {error}"}
@@ -81,21 +85,22 @@ class SdkCalls:
 
     def get(self, session):
         info = self._sessions.get(session)
-        return {"seen": {"length": info.tokens, "blocks": info.blocks, "uid": str(info.uid)}}
+        return {"seen": {"length": info.tokens, "blocks": info.blocks, "uid": str(info.uid)} | revision_of(info)}
 
     def tokens(self, session):
         read = self._sessions.tokens(session)
         if read.damaged:
             return {"outcome": "unknown", "error": "the token ids are damaged"}
         content = [(int(content_id), position) for position, _, content_id in read.content]
-        return {"seen": {"tokens": transcripts.turns_of(read.ids), "content": content, "length": read.total}}
+        seen = {"tokens": transcripts.turns_of(read.ids), "content": content, "length": read.total}
+        return {"seen": seen | revision_of(read)}
 
     def keys(self, session):
         return {"seen": {"keys": transcripts.runs_of_keys(self._sessions.keys(session))}}
 
     def restore(self, session):
         restored = self._sessions.restore(session)
-        return {"seen": {"length": restored.tokens, "blocks": restored.total_blocks}}
+        return {"seen": {"length": restored.tokens, "blocks": restored.total_blocks} | revision_of(restored)}
 
     def fork(self, session, to, at_block):
         self._sessions.fork(session, to, at_block)

@@ -39,7 +39,8 @@ SHAPES = {MANY_APPENDS: 10, MANY_BLOCKS: 3, MANY_TOKENS: 1, SHORT: 6}
 ORIGIN_TURNS = 4
 
 SDK_CHANGES = {"extend": 3, "edit": 5, "repeat": 1, "shorten": 1, "append": 4, "truncate": 1, "delete": 1}
-STOCK_CHANGES = {"extend": 3, "edit": 4, "repeat": 1, "shorten": 1, "get": 1}
+STOCK_CHANGES = {"extend": 3, "edit": 4, "repeat": 1, "shorten": 1, "guarded": 5}
+GUARDED_CHANGES = {"extend": 1, "edit": 2, "append": 2, "truncate": 1, "delete": 1}
 READS = {"tokens": 6, "keys": 2, "get": 1, "restore": 1, "fork": 1}
 
 
@@ -134,28 +135,31 @@ class SessionCalls:
         client.run("delete", copy, {})
         return entry
 
-    def change(self, client: Client, what: str, draw: random.Random) -> None:
+    def change(self, client: Client, what: str, draw: random.Random, **guard: str) -> None:
+        """`guard` is the revision that the session must have."""
         latest = self._latest
         earlier = latest[: max(1, len(latest) - draw.randint(1, 4))]
         match what:
             case "extend":
-                self._save(client, self._extended(latest, 1, draw), draw)
+                self._save(client, self._extended(latest, 1, draw), draw, guard)
             case "edit":
-                self._save(client, self._extended(earlier, max(1, len(latest) - len(earlier)), draw), draw)
+                self._save(client, self._extended(earlier, max(1, len(latest) - len(earlier)), draw), draw, guard)
             case "shorten":
-                self._save(client, earlier, draw)
+                self._save(client, earlier, draw, guard)
             case "repeat":
                 self._store(client, "save", *self._saved.get(client, (latest, self._save_op(latest, False))), draw)
             case "append":
-                self.append(client, draw.choice(self._shape.turn_lengths), draw)
+                self.append(client, draw.choice(self._shape.turn_lengths), draw, **guard)
             case "truncate":
-                self._truncate(client, draw)
+                self._truncate(client, draw, guard)
             case "delete":
-                self._delete_and_create(client, draw)
-            case "get":
-                self.read(client, what, draw)
+                self.history.call(client, "delete", {"call": "delete", **guard}, draw)
+                self._create(client, "save" if guard else draw.choice(["fork", "fork", "save", "open"]), draw)
+            case "guarded":
+                if seen := self.read(client, "get", draw).op.get("seen"):
+                    self.change(client, choose(draw, GUARDED_CHANGES), draw, if_revision=seen["revision"])
 
-    def append(self, client: Client, tokens: int, draw: random.Random | None) -> Entry | None:
+    def append(self, client: Client, tokens: int, draw: random.Random | None, **guard: str) -> Entry | None:
         before = self._latest
         label = self._world.new_label()
         turns = [*before, (label, length(before) + tokens)]
@@ -163,7 +167,7 @@ class SessionCalls:
         content = [(label, -(-length(before) // TOKENS_PER_BLOCK) * TOKENS_PER_BLOCK)]
         lengths = {"from_token": length(before), "from_block": self._shape.blocks(before)}
         op = {"call": "append", **lengths, "turn": turns[-1], "blocks": self._shape.blocks(turns), "content": content}
-        return self._store(client, "append", turns, op, draw)
+        return self._store(client, "append", turns, op | guard, draw)
 
     def _extended(self, turns: Turns, count: int, draw: random.Random) -> Turns:
         for _ in range(count):
@@ -173,8 +177,8 @@ class SessionCalls:
     def _save_op(self, turns: Turns, replace: bool) -> dict:
         return {"call": "save", "tokens": turns, "blocks": self._shape.blocks(turns), "replace": replace}
 
-    def _save(self, client: Client, turns: Turns, draw: random.Random) -> None:
-        self._saved[client] = (turns, self._save_op(turns, replace=draw.random() < 0.25))
+    def _save(self, client: Client, turns: Turns, draw: random.Random, guard: dict) -> None:
+        self._saved[client] = (turns, self._save_op(turns, replace=draw.random() < 0.25) | guard)
         self._store(client, "save", *self._saved[client], draw)
 
     def _store(self, client: Client, how: str, turns: Turns, op: dict, draw: random.Random | None) -> Entry | None:
@@ -189,14 +193,13 @@ class SessionCalls:
     def _some_block(self, draw: random.Random) -> int:
         return max(self._shape.beginning // TOKENS_PER_BLOCK, self._shape.blocks(self._latest) - draw.randint(0, 6))
 
-    def _truncate(self, client: Client, draw: random.Random) -> None:
-        op = {"call": "truncate", "blocks": self._some_block(draw), "keep_tokens": draw.random() < 0.25}
+    def _truncate(self, client: Client, draw: random.Random, guard: dict) -> None:
+        op = {"call": "truncate", "blocks": self._some_block(draw), "keep_tokens": draw.random() < 0.25, **guard}
         if self.history.call(client, "truncate", op, draw).op["outcome"] == "done" and not op["keep_tokens"]:
             self._latest = transcripts.first_tokens(self._latest, op["blocks"] * TOKENS_PER_BLOCK)
 
-    def _delete_and_create(self, client: Client, draw: random.Random) -> None:
-        self.history.call(client, "delete", {"call": "delete"}, draw)
-        match draw.choice(["fork", "fork", "save", "open"]):
+    def _create(self, client: Client, how: str, draw: random.Random) -> None:
+        match how:
             case "fork":
                 self._create_by_fork(client, draw)
             case "save":

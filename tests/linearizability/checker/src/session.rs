@@ -15,6 +15,9 @@ pub struct Op {
     call: Call,
     if_revision: Option<String>,
     outcome: Outcome,
+    /// What a read has returned, or what the reply to a change says of its result.
+    #[serde(default)]
+    seen: Seen,
 }
 
 #[derive(Clone, Debug, Deserialize)]
@@ -47,8 +50,6 @@ enum Call {
     /// A fork also counts as a read, since the new session shows what it has copied.
     Read {
         at_block: Option<u64>,
-        #[serde(default)]
-        seen: Box<Seen>,
     },
 }
 
@@ -63,7 +64,7 @@ enum Outcome {
     TooShort,
 }
 
-/// What a read has returned. Each kind of read fills in other fields.
+/// Each kind of call fills in other fields.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Seen {
@@ -180,37 +181,34 @@ pub struct State {
 }
 
 impl State {
-    /// Returns the outcome that the call must have, or `None` if it cannot have returned what it did.
-    fn apply(&mut self, op: &Op) -> Option<Outcome> {
+    /// Returns the outcome that the call must have.
+    fn apply(&mut self, op: &Op) -> Outcome {
         if let Some(revision) = &op.if_revision {
             // The revision may also change for reasons that this model does not know, so a refusal is always possible.
             let is_stale = self.session.is_some() && !self.revisions.see(revision);
-            if is_stale || op.outcome == Outcome::Conflict {
-                return Some(Outcome::Conflict);
+            let is_repeated = matches!((&op.call, self.transcript()), (Call::Save { tokens, .. }, Some(now)) if *tokens == now.tokens);
+            if is_stale && !is_repeated || op.outcome == Outcome::Conflict {
+                return Outcome::Conflict;
             }
         }
         match (&op.call, &mut self.session) {
             (Call::BeginSave, _) => self.running_saves += 1,
             (Call::Save { tokens, blocks, replace }, session) if op.if_revision.is_none() => {
-                self.running_saves = self.running_saves.checked_sub(1)?;
+                self.running_saves -= 1;
                 session.get_or_insert_default().save(tokens, *blocks, *replace);
             }
             (Call::Create { tokens, blocks }, session @ None) => {
                 let now = Transcript { tokens: tokens.clone(), blocks: *blocks, content: Vec::new() };
                 *session = Some(Session { now, ..Session::default() });
             }
-            (_, None) => return Some(Outcome::Absent),
-            (Call::Create { .. }, _) => return Some(Outcome::Exists),
+            (_, None) => return Outcome::Absent,
+            (Call::Create { .. }, _) => return Outcome::Exists,
             (Call::Delete, session) => *session = None,
             (Call::Save { tokens, blocks, replace }, Some(session)) => session.save(tokens, *blocks, *replace),
             (Call::Append { from_token, from_block, turn, blocks, content }, Some(Session { now, .. })) => {
                 if (now.tokens.len(), now.blocks) != (*from_token, *from_block) {
                     let is_repeated = now.tokens.first(turn.1).0.last() == Some(turn) && now.blocks >= *blocks;
-                    return Some(if is_repeated && op.outcome == Outcome::Done {
-                        Outcome::Done
-                    } else {
-                        Outcome::Conflict
-                    });
+                    return if is_repeated && op.outcome == Outcome::Done { Outcome::Done } else { Outcome::Conflict };
                 }
                 now.tokens.0.push(*turn);
                 now.blocks = *blocks;
@@ -219,27 +217,29 @@ impl State {
             (Call::Truncate { blocks, .. } | Call::Read { at_block: Some(blocks), .. }, Some(session))
                 if *blocks > session.now.blocks =>
             {
-                return Some(Outcome::TooShort);
+                return Outcome::TooShort;
             }
             (Call::Truncate { blocks, keep_tokens }, Some(session)) => session.now.cut(*blocks, *keep_tokens),
-            (Call::Read { at_block, seen }, Some(session)) => {
-                let mut read = session.now.clone();
-                if let Some(blocks) = at_block {
-                    read.cut(*blocks, false);
-                }
-                let is_right = read.shows(seen)
-                    && seen.branches.as_ref().is_none_or(|branches| session.has_branches(branches))
-                    && seen.uid.as_ref().is_none_or(|uid| self.uids.see(uid) && self.uids.current() == 1)
-                    && seen.revision.as_ref().is_none_or(|revision| self.revisions.see(revision));
-                return is_right.then_some(Outcome::Done);
-            }
+            (Call::Read { .. }, _) => {}
         }
-        Some(Outcome::Done)
+        Outcome::Done
+    }
+
+    fn shows(&mut self, op: &Op) -> bool {
+        let Some(session) = &self.session else { return true };
+        let mut read = session.now.clone();
+        if let Call::Read { at_block: Some(blocks) } = op.call {
+            read.cut(blocks, false);
+        }
+        read.shows(&op.seen)
+            && op.seen.branches.as_ref().is_none_or(|branches| session.has_branches(branches))
+            && op.seen.uid.as_ref().is_none_or(|uid| self.uids.see(uid) && self.uids.current() == 1)
+            && op.seen.revision.as_ref().is_none_or(|revision| self.revisions.see(revision))
     }
 
     fn after(&self, op: &Op) -> Option<Self> {
         let mut next = self.clone();
-        next.apply(op).filter(|outcome| op.outcome == *outcome || op.outcome == Outcome::Unknown)?;
+        let outcome = next.apply(op);
         if next.transcript() != self.transcript() {
             next.revisions.expire();
         }
@@ -247,7 +247,7 @@ impl State {
             Some(Session { now, kept, .. }) => kept.retain(|tokens| !now.tokens.starts_with(tokens)),
             None => next.uids.expire(),
         }
-        Some(next)
+        ((op.outcome == outcome || op.outcome == Outcome::Unknown) && next.shows(op)).then_some(next)
     }
 
     fn transcript(&self) -> Option<&Transcript> {

@@ -15,6 +15,9 @@
  *   $KVKEEP_POWERCUT_FAIL          part of a path. While the file `<log>.fail-read`, `<log>.fail-write` or `<log>.fail-flush`
  *                                  exists, this call fails with EIO for watched files with such a path
  *
+ * A link `<log>.hold-create`, `<log>.hold-delete` or `<log>.hold-list` holds the next such call whose path contains the link's target,
+ * watched or not. The call renames the link to `<log>.held`, and goes on when that was removed.
+ *
  * A record of the log is 64 bytes, little-endian, and `data bytes` of data:
  *
  *   | at | size | field                                                             |
@@ -35,6 +38,7 @@
  * syscall(2), so that it does not intercept them.
  */
 #define _GNU_SOURCE
+#include <dirent.h>
 #include <errno.h>
 #include <fcntl.h>
 #include <limits.h>
@@ -113,7 +117,7 @@ __attribute__((constructor)) static void start(void) {
   flush_us = us ? atol(us) : 0;
   snprintf(ignored, sizeof ignored, "%s", liar ? liar : "");
   snprintf(failing, sizeof failing, "%s", broken ? broken : "");
-  snprintf(orders, sizeof orders, "%s.fail-", log);
+  snprintf(orders, sizeof orders, "%s.", log);
   snprintf(graves, sizeof graves, "%s.graves", log);
   if (syscall(SYS_mkdirat, AT_FDCWD, graves, 0700) && errno != EEXIST) die(graves);
   log_fd = real_open(log, O_WRONLY | O_CREAT | O_APPEND | O_CLOEXEC, 0600);
@@ -228,11 +232,25 @@ static int fails(int fd, const char *call) {
   struct stat st;
   int saved = errno, yes = 0;
   if (failing[0] && log_fd >= 0 && !fstat(fd, &st) && st.st_dev == dir_device) {
-    snprintf(path, sizeof path, "%s%s", orders, call);
+    snprintf(path, sizeof path, "%sfail-%s", orders, call);
     yes = !access(path, F_OK) && path_of(fd, path) && below(path) && strstr(path, failing);
   }
   errno = yes ? EIO : saved;
   return yes;
+}
+
+/* Waits if this call must be held. */
+static void hold(const char *path, const char *call) {
+  char order[PATH_MAX], held[PATH_MAX], wanted[PATH_MAX] = "";
+  struct stat st;
+  int saved = errno;
+  snprintf(order, sizeof order, "%shold-%s", orders, call);
+  snprintf(held, sizeof held, "%sheld", orders);
+  if (log_fd >= 0 && readlink(order, wanted, sizeof wanted - 1) > 0 && strstr(path, wanted) &&
+      !syscall(SYS_renameat2, AT_FDCWD, order, AT_FDCWD, held, 0)) {
+    while (!lstat(held, &st)) usleep(1000);
+  }
+  errno = saved;
 }
 
 static uint64_t folder_of(const char *path) {
@@ -481,6 +499,7 @@ int sync_file_range(int fd, off_t offset, off_t bytes, unsigned flags) {
 
 static int open_at(int at, const char *path, int flags, mode_t mode) {
   char name[PATH_MAX];
+  if (flags & O_CREAT) hold(path, "create");
   if (!(flags & (O_CREAT | O_TRUNC)) || !absolute(at, path, name)) return syscall(SYS_openat, at, path, flags, mode);
   pthread_mutex_lock(&lock);
   int saved = errno;
@@ -539,8 +558,15 @@ int __open64_2(const char *path, int flags) { return open_at(AT_FDCWD, path, fla
 int creat(const char *path, mode_t mode) { return open_at(AT_FDCWD, path, O_CREAT | O_WRONLY | O_TRUNC, mode); }
 int creat64(const char *path, mode_t mode) { return creat(path, mode); }
 
+DIR *opendir(const char *path) {
+  hold(path, "list");
+  int fd = real_open(path, O_RDONLY | O_DIRECTORY | O_CLOEXEC, 0);
+  return fd < 0 ? NULL : fdopendir(fd);
+}
+
 int unlinkat(int at, const char *path, int flags) {
   char name[PATH_MAX], grave[PATH_MAX];
+  hold(path, "delete");
   if (!absolute(at, path, name)) return syscall(SYS_unlinkat, at, path, flags);
   pthread_mutex_lock(&lock);
   int saved = errno;

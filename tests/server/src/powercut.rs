@@ -106,12 +106,36 @@ impl PowerCut {
     /// # Panics
     /// If the shim cannot be controlled.
     pub fn fail(&self, call: Fails, failing: bool) {
-        let mut order = self.log.clone().into_os_string();
-        order.push(format!(".fail-{}", call.word()));
+        let order = self.order(&format!("fail-{}", call.word()));
         match failing {
             true => fs::write(order, []).expect("a command for the shim can be written"),
             false => fs::remove_file(order).expect("a command for the shim can be removed"),
         }
+    }
+
+    /// Stops the next `create`, `delete` or `list` of a path with this text, before it takes effect. The path can be anywhere.
+    ///
+    /// # Panics
+    /// If the shim cannot be controlled.
+    pub fn hold(&self, call: &str, path: &str) {
+        std::os::unix::fs::symlink(path, self.order(&format!("hold-{call}"))).expect("a command can be written");
+    }
+
+    /// Waits until a call has been stopped.
+    pub async fn held(&self) {
+        kvkeep_waiting::eventually("a call is held", async || self.order("held").is_symlink()).await;
+    }
+
+    /// Lets the stopped call go on.
+    ///
+    /// # Panics
+    /// If there is none.
+    pub fn release(&self) {
+        fs::remove_file(self.order("held")).expect("a call is held");
+    }
+
+    fn order(&self, name: &str) -> PathBuf {
+        self.log.with_added_extension(name)
     }
 
     /// Kills the server, and undoes changes that no flush covered, as `cut` says. The memory of the server is lost too.

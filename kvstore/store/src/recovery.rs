@@ -172,6 +172,7 @@ impl<'a> Recovery<'a> {
             known.refuse_missing(&folder)?;
         }
         make_dirs(&folder)?;
+        catalogue.keys.iter().try_for_each(|keys| keys.folder.make_folder())?;
         let (disk, io_engine) = drives::open(config, &mut report.warnings)?;
         report.io_engine = io_engine;
         let disk = Arc::new(disk);

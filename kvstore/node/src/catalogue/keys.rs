@@ -18,6 +18,9 @@ use tokio::time::Instant;
 use super::Registry;
 use crate::config::Config;
 
+/// The names of the [`KeyFolder`] and of the [`ExpectedKeys`] in the folder of the NVMe tier.
+const KEYS: &str = "keys";
+const EXPECTED_KEYS: &str = "expected-keys";
 /// The result of a [`KeyPass`] that no call has returned counts for this long.
 const RESULT_LIFE: Duration = Duration::from_secs(10);
 
@@ -61,10 +64,18 @@ impl ExpectedKeys {
     pub fn set(&mut self, namespaces: BTreeSet<NamespaceId>) -> Result<()> {
         if namespaces != self.namespaces {
             let text: String = namespaces.iter().map(|namespace| format!("{}\n", namespace.0)).collect();
-            files::replace(&self.path, text.as_bytes()).map_err(|e| self.io_error(&e))?;
+            self.write(&text).map_err(|e| self.io_error(&e))?;
             self.namespaces = namespaces;
         }
         Ok(())
+    }
+
+    fn write(&self, text: &str) -> io::Result<()> {
+        let folder = std::fs::File::open(self.path.with_file_name(""))?;
+        // The list changes only where there are keys, or a list. A folder with neither is the mount point of a drive that has vanished.
+        let find = |name| rustix::fs::statat(&folder, name, rustix::fs::AtFlags::empty());
+        find(KEYS).or_else(|_| find(EXPECTED_KEYS))?;
+        files::replace_in(&folder, EXPECTED_KEYS.as_ref(), text.as_bytes())
     }
 
     fn io_error(&self, cause: &io::Error) -> Error {
@@ -78,15 +89,15 @@ impl NodeKeys {
     pub fn open(config: &Config) -> Result<Option<Self>> {
         let masters = MasterKeys::open(&config.encryption)?.map(Arc::new);
         let nvme = config.data_dir.join("nvme");
-        let folder = KeyFolder::open(nvme.join("keys"), masters.clone())?;
-        let mut expected = ExpectedKeys::read(nvme.join("expected-keys"))?;
+        let folder = KeyFolder::open(nvme.join(KEYS), masters.clone())?;
+        let mut expected = ExpectedKeys::read(nvme.join(EXPECTED_KEYS))?;
         let found = folder.iter().flat_map(KeyFolder::list).map(|(namespace, _)| namespace).collect();
         let missing = Vec::from_iter(expected.namespaces.difference(&found));
         if let Some(first) = missing.first() {
             if !config.nvme.forget_lost_blocks {
                 let message = "data keys are missing, so their blocks cannot be read: put the files back. To go on without these \
                                blocks, start once with --forget-lost-blocks";
-                let path = nvme.join("keys").join(first.0.to_string());
+                let path = nvme.join(KEYS).join(first.0.to_string());
                 return Err(Error::new(ErrorKind::Corrupt, message)
                     .with("keys", missing.len())
                     .with("first", path.display()));

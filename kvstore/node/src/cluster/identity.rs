@@ -274,7 +274,6 @@ fn write_number(data_dir: &Path, file: &str, number: u64) -> Result<()> {
     let failed = |e| {
         Error::new(ErrorKind::Io, "cannot store a number of this node").with("path", path.display()).with("cause", e)
     };
-    fs::create_dir_all(data_dir).map_err(failed)?;
     kvkeep_store::files::replace(&path, format!("{number:016x}\n").as_bytes()).map_err(failed)
 }
 

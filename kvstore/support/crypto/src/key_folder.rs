@@ -34,7 +34,7 @@ struct KnownKeys {
 }
 
 impl KeyFolder {
-    /// Reads all keys. A missing folder has none, and is created with the first one. `None`: encryption is off.
+    /// Reads all keys. A missing folder has none. `None`: encryption is off.
     ///
     /// # Errors
     /// `Config` if there is a key whose master key is missing; `Corrupt`; `Io`.
@@ -60,6 +60,16 @@ impl KeyFolder {
             keys.remember(namespace, &Arc::new(key), wrapped.master());
         }
         Ok(Some(keys))
+    }
+
+    /// Creates the folder if it is missing. Only a start does that, because a key would be lost below the mount point of a drive that
+    /// has vanished.
+    ///
+    /// # Errors
+    /// `Io`.
+    pub fn make_folder(&self) -> Result<()> {
+        let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.folder);
+        made.and_then(|()| self.folder.parent().map_or(Ok(()), sync)).map_err(|e| io_error(&self.folder, &e))
     }
 
     /// Returns the key of a namespace, if it has one.
@@ -132,13 +142,12 @@ impl KeyFolder {
     fn store(&self, namespace: NamespaceId, key: &Arc<DataKey>) -> Result<()> {
         let (path, wrapped) = (self.path(namespace), self.masters.wrap(key));
         let write = || {
-            fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.folder)?;
             let new = path.with_extension("new");
             let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
             file.write_all(&wrapped.to_bytes())?;
             file.sync_all()?;
             fs::rename(&new, &path)?;
-            self.folder.ancestors().take(2).try_for_each(sync)
+            sync(&self.folder)
         };
         write().map_err(|e| io_error(&path, &e))?;
         self.remember(namespace, key, wrapped.master());
@@ -188,6 +197,7 @@ mod tests {
     fn one_rotation_covers_a_key_that_is_being_created() {
         let (data, new) = (tempfile::tempdir().unwrap(), Arc::new(masters("ba")));
         let keys = KeyFolder::open(data.path().join("keys"), Some(Arc::clone(&new))).unwrap().unwrap();
+        keys.make_folder().unwrap();
         std::thread::scope(|threads| {
             // These are the steps of `get_or_create` on a slow disk.
             let _changing = keys.changing.lock();
@@ -204,6 +214,7 @@ mod tests {
         let open = |digits| KeyFolder::open(data.path().join("keys"), Some(Arc::new(masters(digits))));
         let (kept, removed) = (NamespaceId(1), NamespaceId(2));
         let keys = open("a").unwrap().unwrap();
+        keys.make_folder().unwrap();
         let ids = [kept, removed].map(|namespace| keys.get_or_create(namespace).unwrap().id());
         assert_ne!(ids[0], ids[1]);
         assert!(open("b").is_err() && KeyFolder::open(data.path().join("keys"), None).is_err());

@@ -1,17 +1,20 @@
 //! [`Folder`]: creates, opens, lists and removes the files of a device. All engines share it; they differ only in how they
 //! transfer bytes.
+//!
+//! A drive can vanish while it is in use. Files are therefore created and removed through a descriptor of the folder, never on the disk
+//! below its mount point, and a flush counts only if the next start would still find the file.
 
 use std::collections::HashMap;
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use kvkeep_core::{Error, ErrorKind, Result};
 use parking_lot::{Mutex, RwLock};
-use rustix::fs::{FallocateFlags, fallocate};
+use rustix::fs::{AtFlags, FallocateFlags, Mode, OFlags, fallocate, openat, unlinkat};
 use rustix::io::retry_on_intr;
 
 use super::buf::IO_ALIGN;
@@ -23,11 +26,15 @@ pub const MAX_NAME_BYTES: usize = 128;
 /// The message if the flush in `create`, `remove` or `shorten` fails. Like any failed flush, it poisons the device.
 pub(crate) const FLUSH_FAILED: &str = "flushing the folder or a new segment file failed";
 
+/// The file that shows whether the file system supports O_DIRECT.
+const PROBE: &str = ".probe-direct";
+
 /// An open file. It stays open while an operation uses it.
 #[derive(Debug)]
 pub(crate) struct OpenFile {
     pub(crate) id: DiskFileId,
     pub(crate) file: File,
+    path: PathBuf,
     removed: AtomicBool,
 }
 
@@ -49,6 +56,7 @@ struct FileTable {
 #[derive(Debug)]
 pub(crate) struct Folder {
     path: PathBuf,
+    descriptor: File,
     /// Whether files are opened with O_DIRECT.
     pub(crate) direct: bool,
     table: RwLock<FileTable>,
@@ -59,22 +67,24 @@ pub(crate) struct Folder {
 impl Folder {
     /// Opens the folder, which must exist, and checks whether its file system supports O_DIRECT.
     pub(crate) fn open(path: &Path) -> Result<Self> {
-        let probe = path.join(".probe-direct");
+        let probe = path.join(PROBE);
         let failed = |what, e: io::Error| io_error(what, &probe, &e);
-        let plain = OpenOptions::new().read(true).write(true).create(true).truncate(true).mode(0o600).open(&probe);
-        drop(plain.map_err(|e| failed("the folder of segment files is not writable", e))?);
-        let direct = match open_file(&probe, true) {
+        let unwritable = |e| failed("the folder of segment files is not writable", e);
+        let folder = Self::with_direct(path, false).map_err(unwritable)?;
+        drop(folder.open_file(PROBE, OFlags::CREATE | OFlags::TRUNC).map_err(unwritable)?);
+        let direct = match folder.open_file(PROBE, OFlags::DIRECT) {
             Ok(_) => Ok(true),
             Err(e) if e.raw_os_error() == Some(libc::EINVAL) => Ok(false),
             Err(e) => Err(failed("cannot check whether the file system supports O_DIRECT", e)),
         };
-        std::fs::remove_file(&probe).map_err(|e| failed("cannot remove the probe file", e))?;
-        Ok(Self::with_direct(path, direct?))
+        folder.unlink(PROBE).map_err(|e| failed("cannot remove the probe file", e))?;
+        Ok(Self { direct: direct?, ..folder })
     }
 
     /// Opens the folder, with or without O_DIRECT.
-    pub(crate) fn with_direct(path: &Path, direct: bool) -> Self {
-        Self { path: path.to_owned(), direct, table: RwLock::default(), changes: Mutex::default() }
+    pub(crate) fn with_direct(path: &Path, direct: bool) -> io::Result<Self> {
+        let descriptor = File::open(path)?;
+        Ok(Self { path: path.to_owned(), descriptor, direct, table: RwLock::default(), changes: Mutex::default() })
     }
 
     pub(crate) fn create(&self, name: &str, bytes: u64) -> Result<Arc<OpenFile>> {
@@ -90,18 +100,19 @@ impl Folder {
                 .with("free", free)
                 .with("file", path.display()));
         }
-        let made = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(&path);
+        let made = self.open_file(name, OFlags::CREATE | OFlags::EXCL);
         let made = made.map_err(|e| io_error("cannot create a segment file", &path, &e))?;
         let made = (|| {
             // Any signal can interrupt fallocate on a big file. The part that was allocated stays allocated.
             let allocated = retry_on_intr(|| fallocate(&made, FallocateFlags::empty(), 0, bytes));
             allocated.map_err(|e| io_error("cannot allocate a segment file", &path, &e.into()).with("bytes", bytes))?;
-            made.sync_all().and_then(|()| self.sync()).map_err(|e| io_error(FLUSH_FAILED, &path, &e))?;
-            open_file(&path, self.direct).map_err(|e| io_error("cannot open a segment file", &path, &e))
+            let flushed = made.sync_all().and_then(|()| self.sync()).and_then(|()| check_place(&made, &path));
+            flushed.map_err(|e| io_error(FLUSH_FAILED, &path, &e))?;
+            self.open_segment(name).map_err(|e| io_error("cannot open a segment file", &path, &e))
         })();
         made.map(|file| self.enter(name, file)).inspect_err(|_| {
             // An incomplete segment is useless. If it cannot be removed either, `list` returns it and the store decides.
-            if let Err(left) = std::fs::remove_file(&path).and_then(|()| self.sync()) {
+            if let Err(left) = self.unlink(name).and_then(|()| self.sync()) {
                 tracing::warn!(file = %path.display(), error = %left, "an incomplete segment file stays behind");
             }
         })
@@ -118,7 +129,7 @@ impl Folder {
         let file = match known {
             Some(file) => file,
             None => {
-                let file = open_file(&path, self.direct);
+                let file = self.open_segment(name);
                 self.enter(name, file.map_err(|e| io_error("cannot open a segment file", &path, &e))?)
             }
         };
@@ -153,7 +164,7 @@ impl Folder {
         check_name(name)?;
         let path = self.path.join(name);
         let _changes = self.changes.lock();
-        std::fs::remove_file(&path).map_err(|e| io_error("cannot remove a segment file", &path, &e))?;
+        self.unlink(name).map_err(|e| io_error("cannot remove a segment file", &path, &e))?;
         let id = {
             let mut table = self.table.write();
             let id = table.by_name.remove(name);
@@ -178,8 +189,17 @@ impl Folder {
         self.table.read().by_id.get(&id).cloned().ok_or_else(|| not_open(id))
     }
 
+    /// Fails if a flushed file is not at its path any more, because its drive was unmounted, renamed or emptied.
+    pub(crate) fn confirm(&self, open: &OpenFile) -> io::Result<()> {
+        check_place(&open.file, &open.path).or_else(|error| {
+            // A removal marks the file only after it has deleted it.
+            let _changes = self.changes.lock();
+            if open.is_removed() { Ok(()) } else { Err(error) }
+        })
+    }
+
     pub(crate) fn space(&self) -> Result<DiskSpace> {
-        let stat = rustix::fs::statvfs(&self.path)
+        let stat = rustix::fs::fstatvfs(&self.descriptor)
             .map_err(|e| io_error("cannot read the free space of the file system", &self.path, &e.into()))?;
         Ok(DiskSpace { free: stat.f_bavail * stat.f_frsize, total: stat.f_blocks * stat.f_frsize })
     }
@@ -188,20 +208,40 @@ impl Folder {
         let mut table = self.table.write();
         let id = DiskFileId::nth(table.next).expect("a disk opens far fewer than 2^32 files in its life");
         table.next += 1;
-        let file = Arc::new(OpenFile { id, file, removed: AtomicBool::new(false) });
+        let file = Arc::new(OpenFile { id, file, path: self.path.join(name), removed: AtomicBool::new(false) });
         table.by_id.insert(id, Arc::clone(&file));
         table.by_name.insert(name.to_owned(), id);
         file
     }
 
     fn sync(&self) -> io::Result<()> {
-        File::open(&self.path)?.sync_all()
+        self.descriptor.sync_all()
+    }
+
+    fn open_segment(&self, name: &str) -> io::Result<File> {
+        self.open_file(name, if self.direct { OFlags::DIRECT } else { OFlags::empty() })
+    }
+
+    fn open_file(&self, name: &str, flags: OFlags) -> io::Result<File> {
+        let flags = flags | OFlags::RDWR | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        Ok(retry_on_intr(|| openat(&self.descriptor, name, flags, Mode::RUSR | Mode::WUSR))?.into())
+    }
+
+    fn unlink(&self, name: &str) -> io::Result<()> {
+        Ok(unlinkat(&self.descriptor, name, AtFlags::empty())?)
     }
 }
 
-fn open_file(path: &Path, direct: bool) -> io::Result<File> {
-    let flags = if direct { libc::O_DIRECT } else { 0 };
-    OpenOptions::new().read(true).write(true).custom_flags(flags | libc::O_NOFOLLOW).open(path)
+fn check_place(file: &File, path: &Path) -> io::Result<()> {
+    let vanished = |why: &dyn std::fmt::Display| {
+        io::Error::other(format!("{} has vanished ({why}): mount its drive, and restart", path.display()))
+    };
+    let (open, found) = (file.metadata()?, std::fs::metadata(path).map_err(|e| vanished(&e))?);
+    if (open.dev(), open.ino()) == (found.dev(), found.ino()) {
+        Ok(())
+    } else {
+        Err(vanished(&"another file is in its place"))
+    }
 }
 
 /// Accepts only plain visible names, so that all files are in the folder.

@@ -106,9 +106,12 @@ impl<E: DiskEngine> Disk for E {
                 Err(e) => return (bufs, Err(e)),
             };
             let (done, answer) = oneshot::channel();
+            let flushed = (kind == IoKind::Flush).then(|| (Arc::clone(&queue), Arc::clone(&file)));
             queue.start(IoRequest { kind, file, offset, bufs, done, permit });
             drop(queue);
-            answer.await.expect("an engine answers every request that it has taken")
+            let (bufs, result) = answer.await.expect("an engine answers every request that it has taken");
+            let confirm = || flushed.map_or(Ok(()), |(queue, file)| queue.base().folder.confirm(&file));
+            (bufs, result.and_then(|bytes| confirm().map(|()| bytes)))
         })
     }
 

@@ -127,6 +127,50 @@ async fn durable_puts_succeed_although_one_drive_fails_its_writes_or_flushes() {
 }
 
 #[tokio::test]
+async fn durable_puts_avoid_a_drive_whose_files_were_deleted() {
+    let (mut node, _) = with_blocks().await;
+    node.restart();
+    fs::remove_dir_all(folder(&node, 1)).unwrap();
+    let keys = payload::prefix(2, 20);
+    super::store(&namespace(&node).await, &keys, BYTES, Durability::Durable).await;
+    node.kill();
+    assert!(!folder(&node, 1).exists());
+    super::restart::forget_memory(&node);
+    use_drives(&mut node, &[0, 2, 3]);
+    node.options_mut().arguments = vec!["--forget-lost-blocks".into()];
+    node.restart();
+    assert_eq!(super::found(&namespace(&node).await, &keys, BYTES).await, keys.len());
+}
+
+#[tokio::test]
+async fn no_segment_is_created_below_the_mount_point_of_a_drive_that_vanishes_meanwhile() {
+    let mut node = Node::new(Options::default());
+    let shim = match PowerCut::under(&mut node) {
+        Ok(shim) => shim,
+        Err(why) => return kvkeep_tests::skipped(why),
+    };
+    use_drives(&mut node, &[0, 1]);
+    node.restart();
+    let (ns, keys) = (namespace(&node).await, payload::prefix(1, 20));
+    let (drive, away) = (folder(&node, 0), node.beside("away"));
+    shim.hold("create", "segment-");
+    let unmount = async {
+        shim.held().await;
+        fs::rename(&drive, &away).unwrap();
+        // A start without the drive leaves this folder behind.
+        fs::create_dir_all(drive.join("kvkeep-segments")).unwrap();
+        shim.release();
+    };
+    tokio::join!(super::store(&ns, &keys, BYTES, Durability::Durable), unmount);
+    node.kill();
+    assert_eq!(segments(&node, 0), [] as [&std::path::Path; 0]);
+    super::restart::forget_memory(&node);
+    fs::remove_dir_all(&drive).and_then(|()| fs::rename(&away, &drive)).unwrap();
+    node.restart();
+    assert_eq!(super::found(&namespace(&node).await, &keys, BYTES).await, keys.len());
+}
+
+#[tokio::test]
 async fn after_the_loss_of_the_data_folder_the_error_names_what_to_remove_from_each_drive() {
     let (mut node, _) = with_blocks().await;
     fs::remove_dir_all(node.data_dir()).unwrap();

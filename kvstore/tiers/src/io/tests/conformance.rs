@@ -21,14 +21,14 @@ fn engines(queue_depth: u32) -> Vec<(&'static str, Arc<dyn Disk>, tempfile::Temp
     let at = dir();
     engines.push(("pread", Arc::new(PreadDisk::open(at.path(), options).unwrap()), at));
     let at = dir();
-    let cached = Folder::with_direct(at.path(), false);
+    let cached = Folder::with_direct(at.path(), false).unwrap();
     engines.push(("pread, page cache", Arc::new(PreadDisk::with_folder(cached, options).unwrap()), at));
     let at = dir();
     match UringDisk::open(at.path(), options) {
         Ok(disk) => {
             engines.push(("uring", Arc::new(disk), at));
             let at = dir();
-            let cached = Folder::with_direct(at.path(), false);
+            let cached = Folder::with_direct(at.path(), false).unwrap();
             engines.push(("uring, page cache", Arc::new(UringDisk::with_folder(cached, options).unwrap()), at));
             let at = dir();
             let shared = FlushCoordinator::new(Arc::new(UringDisk::open(at.path(), options).unwrap()));

@@ -78,7 +78,7 @@ fn a_removed_file_is_closed_everywhere() {
     let Some(disk) = uring(&dir) else { return };
     let open_files = || {
         let links = std::fs::read_dir("/proc/self/fd").unwrap().flatten();
-        links.filter_map(|l| std::fs::read_link(l.path()).ok()).filter(|to| to.starts_with(dir.path())).count()
+        links.filter_map(|l| std::fs::read_link(l.path()).ok()).filter(|to| to.parent() == Some(dir.path())).count()
     };
     for n in 0..3 {
         let file = disk.create(&format!("{n}.seg"), 4 * PAGE as u64).unwrap();

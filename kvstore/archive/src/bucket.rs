@@ -22,7 +22,7 @@ use object_store::{
 use parking_lot::Mutex;
 
 use crate::checked_listings::CheckedListings;
-use crate::folder::ArchiveFolder;
+use crate::folder::{ArchiveFolder, OpenFolder};
 use crate::names::{NameHash, ObjectName, ROOT, Scope};
 use crate::pages::{ListedObject, Listing};
 use crate::runtime::{Precaution, Runtime};
@@ -111,6 +111,7 @@ pub struct BucketTraffic {
 
 /// The storage of the archive: a path in a bucket, or a folder.
 pub struct ArchiveBucket {
+    /// For a folder, this only reads objects. Its writes would create a folder that has vanished.
     store: Arc<dyn ObjectStore>,
     /// The same storage without [`READ_TIMEOUT`], because nothing arrives while a put is sent.
     writer: Arc<dyn ObjectStore>,
@@ -138,7 +139,7 @@ impl ArchiveBucket {
         let connect = |timeouts: &[(ClientConfigKey, &str)]| -> Result<Arc<dyn ObjectStore>> {
             if let Some(folder) = &folder {
                 let path = Path::from_absolute_path(&folder.path).map_err(|e| bad(&e))?;
-                return Ok(Arc::new(PrefixStore::new(LocalFileSystem::new().with_fsync(true), path)));
+                return Ok(Arc::new(PrefixStore::new(LocalFileSystem::new(), path)));
             }
             let (scheme, bucket, path) = split_url(url)?;
             let store = cloud_store(scheme, bucket, timeouts).ok_or_else(|| bad(&URL_FORMS))?;
@@ -191,9 +192,15 @@ impl ArchiveBucket {
         attempts.next().await.expect("a request is running")
     }
 
-    async fn check_mounted(&self) -> Result<()> {
-        let Some(folder) = &self.folder else { return Ok(()) };
-        folder.check_mounted().await.inspect_err(|error| *self.failure.lock() = Some(error.clone()))
+    /// Runs a request on the archive's folder.
+    async fn in_folder<T: Send + 'static>(
+        &self,
+        folder: &ArchiveFolder,
+        work: impl FnOnce(&OpenFolder) -> T + Send + 'static,
+    ) -> Result<T> {
+        let folder = folder.clone();
+        let result = self.runtime.blocking(move || folder.request(work)).await?;
+        result.inspect_err(|error| *self.failure.lock() = Some(error.clone()))
     }
 
     /// Decides whose fault a failed read is. If the storage answers another request, the result is a refusal of that one object,
@@ -237,47 +244,48 @@ impl ArchiveBucket {
 
     /// As [`Self::put`], whatever the budget and the owner. Returns the size, which does not count as traffic.
     pub(crate) async fn put_at_once(&self, path: &str, pieces: Vec<impl Into<Bytes>>) -> Result<u64> {
-        self.check_mounted().await?;
-        let payload: PutPayload = pieces.into_iter().map(Into::<Bytes>::into).collect();
-        let (store, path, bytes) = (Arc::clone(&self.writer), Path::from(path), payload.content_length() as u64);
+        let pieces: Vec<Bytes> = pieces.into_iter().map(Into::into).collect();
+        let bytes = pieces.iter().map(|piece| piece.len() as u64).sum();
+        if let Some(folder) = &self.folder {
+            let name = path.to_owned();
+            let put = self.in_time(bytes, self.in_folder(folder, move |open| open.put(&name, &pieces)));
+            return self.count(put.await??.map_err(|e| folder_error(path, &e))).map(|()| bytes);
+        }
+        let (store, path, payload) = (Arc::clone(&self.writer), Path::from(path), PutPayload::from_iter(pieces));
         let result = if bytes <= SMALL_BYTES {
-            self.in_time(bytes, self.insisting(|| store.put(&path, payload.clone()))).await
+            self.in_time(bytes, self.insisting(|| store.put(&path, payload.clone()))).await?
         } else {
             let mut put = Box::pin(async move { store.put(&path, payload).await });
             // The first step of a request to S3 hashes the payload. That would stop a thread of the runtime for 20 ms.
             match self.runtime.blocking(move || ((&mut put).now_or_never(), put)).await? {
                 (Some(result), _) => result,
-                (None, put) => self.in_time(bytes, put).await,
+                (None, put) => self.in_time(bytes, put).await?,
             }
         };
         self.count(result)?;
         Ok(bytes)
     }
 
-    async fn in_time<T>(
-        &self,
-        bytes: u64,
-        put: impl Future<Output = object_store::Result<T>>,
-    ) -> object_store::Result<T> {
+    async fn in_time<T>(&self, bytes: u64, put: impl Future<Output = T>) -> Result<T> {
         let limit = PUT_TIMEOUT + Duration::from_secs(bytes / MIN_PUT_BYTES_PER_S);
-        let why = || format!("a put of {bytes} bytes took longer than {} s", limit.as_secs());
-        let late = || Err(object_store::Error::Generic { store: "archive", source: why().into() });
-        self.runtime.timeout(limit, put).await.unwrap_or_else(late)
+        let late = || std::io::Error::other(format!("a put of {bytes} bytes took longer than {} s", limit.as_secs()));
+        self.runtime.timeout(limit, put).await.map_or_else(|| self.count(Err(late())), Ok)
     }
 
     /// Writes an object unless it exists, and returns whether it did. A store without conditional writes always does.
     pub(crate) async fn create(&self, path: &str, bytes: Vec<u8>) -> Result<bool> {
         use object_store::Error::{AlreadyExists, NotImplemented};
-        self.check_mounted().await?;
-        // File systems without hard links refuse it in many ways.
+        if let Some(folder) = &self.folder {
+            let name = path.to_owned();
+            let create = self.in_time(0, self.in_folder(folder, move |open| open.create(&name, bytes.into())));
+            return self.count(create.await??.map_err(|e| folder_error(path, &e)));
+        }
         let is_unsupported = |error: &object_store::Error| {
-            self.folder.is_some()
-                || matches!(error, NotImplemented { .. })
-                || error.to_string().contains("501 Not Implemented")
+            matches!(error, NotImplemented { .. }) || error.to_string().contains("501 Not Implemented")
         };
         let location = Path::from(path);
-        match self.in_time(0, self.writer.put_opts(&location, bytes.clone().into(), PutMode::Create.into())).await {
-            Err(AlreadyExists { .. }) => self.count(Ok(false)),
+        match self.in_time(0, self.writer.put_opts(&location, bytes.clone().into(), PutMode::Create.into())).await? {
+            Err(AlreadyExists { .. }) => self.answered(false),
             Err(error) if is_unsupported(&error) => self.put_at_once(path, vec![bytes]).await.map(|_| true),
             result => self.count(result).map(|_| true),
         }
@@ -286,9 +294,12 @@ impl ArchiveBucket {
     /// Asks once whether an empty object exists.
     pub(crate) async fn exists(&self, path: &str, urgency: Urgency) -> Result<bool> {
         self.wait_unless_urgent(urgency).await;
+        if self.folder.is_some() {
+            return self.is_listed(path).await;
+        }
         let location = Path::from(path);
         match self.insisting(|| self.store.get(&location)).await {
-            Err(e) if is_missing(&e) => self.check_mounted().await.and_then(|()| self.count(Ok(false))),
+            Err(e) if is_missing(&e) => self.answered(false),
             found => self.count(found).map(|_| true),
         }
     }
@@ -306,14 +317,14 @@ impl ArchiveBucket {
             {
                 *chunks = futures_util::stream::iter(chunks.by_ref().try_collect::<Vec<_>>().await?).map(Ok).boxed();
             }
-            Ok(got)
+            object_store::Result::<_>::Ok(got)
         };
         let got = match self.insisting(request).await {
             Err(e) if is_missing(&e) => {
-                self.check_mounted().await?;
-                // Prefixes can be computed again, and their folder is too large to list for each of them.
+                // Prefixes can be computed again, and their folder in a bucket is too large to list for each of them.
                 let is_prefix = ObjectName::parse(path).is_some_and(|name| name.copy.is_prefixes());
-                if is_prefix || self.runtime.omits(Precaution::SecondObservation) || !self.is_listed(path).await? {
+                let is_believed = is_prefix && self.folder.is_none();
+                if is_believed || self.runtime.omits(Precaution::SecondObservation) || !self.is_listed(path).await? {
                     Ok(None)
                 } else {
                     self.traffic.requests.fetch_add(1, Ordering::Relaxed);
@@ -334,7 +345,8 @@ impl ArchiveBucket {
     /// Returns whether the folder of a path contains that object.
     pub(crate) async fn is_listed(&self, path: &str) -> Result<bool> {
         if let Some(folder) = &self.folder {
-            return tokio::fs::try_exists(folder.path.join(path)).await.map_err(|e| self.failed(&e));
+            let path = path.to_owned();
+            return self.count(self.in_folder(folder, move |open| open.exists(&path)).await?);
         }
         let folder = path.rsplit_once('/').map(|(folder, _)| Path::from(folder));
         let listing = self.count(self.insisting(|| self.store.list_with_delimiter(folder.as_ref())).await)?;
@@ -357,18 +369,12 @@ impl ArchiveBucket {
     pub(crate) async fn list_page(&self, folder: &str, mut page: Listing, urgency: Urgency) -> Result<Listing> {
         if let Some(root) = &self.folder {
             self.wait_unless_urgent(urgency).await;
-            self.check_mounted().await?;
-            let (file, path) = (root.path.join(folder), folder.to_owned());
-            let walk = self.runtime.blocking(move || {
-                page.walk(&file, path);
-                page
-            });
-            let page = walk.await?;
+            let path = folder.to_owned();
+            let page = self.in_folder(root, move |open| open.list(path, page)).await?;
             if let Some((_, cause)) = page.unlisted.iter().find(|(path, _)| path == ROOT) {
                 return Err(self.failed(cause));
             }
-            self.check_mounted().await?;
-            return self.count(Ok(page));
+            return self.answered(page);
         }
         let (folder, start, mut unsorted) = (Path::from(folder), page.start.as_deref().map(Path::from), Vec::new());
         let begin = || async {
@@ -376,7 +382,7 @@ impl ArchiveBucket {
                 Some(start) => self.store.list_with_offset(Some(&folder), start),
                 None => self.store.list(Some(&folder)),
             };
-            Ok((objects.try_next().await?, objects))
+            object_store::Result::<_>::Ok((objects.try_next().await?, objects))
         };
         self.wait_unless_urgent(urgency).await;
         let (mut next, mut objects) = self.count(self.insisting(begin).await)?;
@@ -422,9 +428,8 @@ impl ArchiveBucket {
     /// If a request fails.
     pub async fn namespaces(&self) -> Result<Vec<NameHash>> {
         self.wait_for_budget().await;
-        self.check_mounted().await?;
         let paths: Vec<String> = match &self.folder {
-            Some(folder) => folder.subfolders().await.map_err(|e| self.failed(&e))?,
+            Some(folder) => self.in_folder(folder, OpenFolder::subfolders).await?.map_err(|e| self.failed(&e))?,
             None => {
                 let listing = self.count(self.store.list_with_delimiter(Some(&Path::from(ROOT))).await)?;
                 listing.common_prefixes.into_iter().map(String::from).collect()
@@ -441,9 +446,7 @@ impl ArchiveBucket {
         // S3 deletes a page with one request.
         for page in paths.chunks(LIST_PAGE) {
             self.begin_write(Urgency::Background).await?;
-            self.check_mounted().await?;
-            let page: Vec<_> = page.iter().map(|path| Ok(Path::from(&**path))).collect();
-            let results: Vec<_> = self.store.delete_stream(futures_util::stream::iter(page).boxed()).collect().await;
+            let results = self.delete_page(page).await?;
             let has_progress = results.iter().any(Result::is_ok);
             let failure = results.into_iter().find_map(|result| result.err().filter(|e| !is_missing(e)));
             match self.count(failure.map_or(Ok(()), Err)) {
@@ -451,22 +454,27 @@ impl ArchiveBucket {
                 deleted => result = result.and(deleted),
             }
         }
-        if let Some(folder) = &self.folder {
-            folder.delete_emptied(paths).await;
-        }
         result
+    }
+
+    async fn delete_page(&self, paths: &[String]) -> Result<Vec<object_store::Result<()>>> {
+        if let Some(folder) = &self.folder {
+            let names = paths.to_vec();
+            let results = self.in_folder(folder, move |open| open.delete(&names)).await?.into_iter().zip(paths);
+            return Ok(results.map(|(result, path)| result.map_err(|e| folder_error(path, &e))).collect());
+        }
+        let paths: Vec<_> = paths.iter().map(|path| Ok(Path::from(&**path))).collect();
+        Ok(self.store.delete_stream(futures_util::stream::iter(paths).boxed()).map_ok(drop).collect().await)
     }
 
     /// Deletes a folder of a file system, with the files of uploads that a crash has interrupted. No listing has these.
     pub(crate) async fn delete_folder(&self, path: &str) -> Result<()> {
         let Some(folder) = &self.folder else { return Ok(()) };
-        match tokio::fs::remove_dir_all(folder.path.join(path)).await {
-            Err(e) if e.kind() != std::io::ErrorKind::NotFound => Err(self.failed(&e)),
-            _ => Ok(()),
-        }
+        let path = path.to_owned();
+        self.in_folder(folder, move |open| open.delete_folder(&path)).await?.map_err(|e| self.failed(&e))
     }
 
-    fn count<T>(&self, result: object_store::Result<T>) -> Result<T> {
+    fn count<T>(&self, result: std::result::Result<T, impl std::error::Error + 'static>) -> Result<T> {
         self.traffic.requests.fetch_add(1, Ordering::Relaxed);
         match result {
             Ok(value) => {
@@ -475,6 +483,11 @@ impl ArchiveBucket {
             }
             Err(e) => Err(self.failed(&e)),
         }
+    }
+
+    /// Counts a request that has succeeded.
+    fn answered<T>(&self, value: T) -> Result<T> {
+        self.count(object_store::Result::<T>::Ok(value))
     }
 
     fn failed(&self, cause: &(dyn std::error::Error + 'static)) -> Error {
@@ -591,6 +604,10 @@ fn file_chunks(file: std::fs::File, range: Range<u64>) -> BoxStream<'static, obj
     };
     let failed = |e: std::io::Error| object_store::Error::Generic { store: "folder", source: e.into() };
     futures_util::stream::iter(range.clone().step_by(FILE_CHUNK_BYTES)).then(read).map_err(failed).boxed()
+}
+
+fn folder_error(path: &str, cause: &std::io::Error) -> object_store::Error {
+    object_store::Error::Generic { store: "folder", source: format!("{path}: {cause}").into() }
 }
 
 fn is_missing(error: &object_store::Error) -> bool {

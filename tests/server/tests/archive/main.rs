@@ -24,4 +24,5 @@ mod s3;
 mod sessions;
 mod support;
 mod tokens_first;
+mod vanishing;
 mod wrong_answers;

@@ -252,7 +252,11 @@ TEXTS = {
     ),
     "labelled addresses drawn line by line": (
         page(at(50, 712, TITLE) + side_by_side(["Bill to:", "Ada", "London"], ["Ship to:", "Bob", "Paris"])),
-        f"{TITLE}\nBill to:\nAda\nLondon\n\nShip to:\nBob\nParis",
+        f"{TITLE}\nBill to: Ship to:\nAda Bob\nLondon Paris",
+    ),
+    "a table of words with colons in its headings": (
+        page(side_by_side(["Name:", "Ada", "Bob", "Eve"], ["Role:", "Judge", "Driver", "Nurse"])),
+        "Name: Role:\nAda Judge\nBob Driver\nEve Nurse",
     ),
     "a table with colons in its headings": (
         page(side_by_side(["Item:", "Tea", "Milk"], ["Price:", "1", "2"])),
@@ -312,6 +316,10 @@ TEXTS = {
     "letter spacing": (page("2 Tc " + at(50, 700, "WIDE TITLE")), "WIDE TITLE"),
     "digits that OCR has spread": (page("2 Tc " + at(50, 700, "Suite 300")), "Suite 300"),
     "narrow cells": (page(at(50, 700, "1) -300 (2) -300 (3")), "1 2 3"),
+    "narrow cells after a label with a space": (
+        page(at(50, 700, "Final scores") + at(200, 700, "1) -300 (2) -300 (3")),
+        "Final scores 1 2 3",
+    ),
     "accents": (page(at(50, 700, "f\xa8) 400 (ur")), "für"),
     "hyphens": (page(at(50, 700, "con-") + at(50, 688, "tract 10-") + at(50, 676, "12")), "contract 10-\n12"),
     "bitmap font": (page(at(50, 700, "o\x1b"), font=renamed("27 /a27 111 /a111")), "off"),

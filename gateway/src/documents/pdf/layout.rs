@@ -12,7 +12,7 @@ use kurbo::Rect;
 use super::line::{self, Glyph};
 use super::rules::Rules;
 use super::span::{MAX_LINE_SPACING, MIN_PROSE_WIDTH, Span, bounds};
-use super::{blocks, direction, drop_caps, formulas, grid, hyphens, labelled};
+use super::{blocks, direction, drop_caps, formulas, grid, hyphens};
 
 /// These are multiples of the font size.
 const COLUMN_GAP: f64 = 0.8;
@@ -215,12 +215,6 @@ fn divide<'a>(
     }
     weigh_alignment(&mut columns, &rows, region, across);
     let columns = best(columns);
-    for found in labelled::find(&split(region, &rows, down)).into_iter().rev() {
-        if found.blocks.iter().map(Vec::len).sum::<usize>() == region.len() {
-            return Some(found.blocks);
-        }
-        rows.drain(found.rows.start..found.rows.end - 1);
-    }
     // Such a cut would interleave columns.
     rows.retain(|cut| cut.paragraphs < 2);
     if rows.iter().chain(&columns).all(|cut| cut.cost > 1) {

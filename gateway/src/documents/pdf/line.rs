@@ -134,15 +134,18 @@ pub fn text_of(glyphs: Vec<Glyph>, is_page_right_to_left: bool) -> String {
     let mut sorted = runs.concat();
     mark_exponents(&mut sorted);
     let mut parts = Vec::with_capacity(2 * sorted.len());
-    let draws_spaces = glyphs.iter().any(Glyph::is_space);
     let is_close = |one: &Glyph, next: &Glyph| {
         one.is_filled_in == next.is_filled_in
             && !one.is_space()
             && !next.is_space()
             && (-0.7..MAX_LETTER_SPACING).contains(&one.gap_to(next))
     };
-    for phrase in sorted.chunk_by(is_close).filter(|phrase| !phrase[0].is_space()) {
-        let word_gap = word_gap(phrase, draws_spaces);
+    let phrases = sorted.chunk_by(is_close).filter(|phrase| !phrase[0].is_space());
+    let draws_spaces = glyphs.iter().any(Glyph::is_space);
+    let letter_spacing =
+        phrases.clone().filter(|phrase| draws_spaces && is_word(phrase)).map(smallest_gap).fold(0., f64::max);
+    for phrase in phrases {
+        let word_gap = word_gap(phrase, letter_spacing);
         parts.extend([" ", &*phrase[0].text]);
         for [one, next] in phrase.array_windows() {
             let is_index = (one.base - next.base).abs() > 0.1 * one.size;
@@ -189,12 +192,22 @@ fn mark_exponents(glyphs: &mut [Glyph]) {
 }
 
 /// Even gaps between all letters are letter spacing. Between digits, they could be the cells of a table, unless the line
-/// draws its spaces.
-fn word_gap(phrase: &[Glyph], draws_spaces: bool) -> f64 {
-    let smallest = phrase.array_windows().map(|[one, next]| one.gap_to(next)).fold(f64::MAX, f64::min);
-    let is_word =
-        || phrase.array_windows::<2>().any(|pair| pair.iter().all(|glyph| glyph.text.starts_with(char::is_alphabetic)));
-    if smallest > 0. && (smallest < WORD_GAP || draws_spaces || is_word()) { smallest + WORD_GAP } else { WORD_GAP }
+/// draws its spaces and spreads its letters as widely.
+fn word_gap(phrase: &[Glyph], letter_spacing: f64) -> f64 {
+    let smallest = smallest_gap(phrase);
+    if smallest > 0. && (smallest < letter_spacing + WORD_GAP || is_word(phrase)) {
+        smallest + WORD_GAP
+    } else {
+        WORD_GAP
+    }
+}
+
+fn smallest_gap(phrase: &[Glyph]) -> f64 {
+    phrase.array_windows().map(|[one, next]| one.gap_to(next)).fold(f64::MAX, f64::min)
+}
+
+fn is_word(phrase: &[Glyph]) -> bool {
+    phrase.array_windows::<2>().any(|pair| pair.iter().all(|glyph| glyph.text.starts_with(char::is_alphabetic)))
 }
 
 /// If a line draws its spaces and places its letters at equal steps, the gaps after narrow letters do not part words.

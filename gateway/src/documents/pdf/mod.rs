@@ -11,7 +11,6 @@ mod font;
 mod formulas;
 mod grid;
 mod hyphens;
-mod labelled;
 mod layout;
 mod line;
 mod objects;

@@ -1,13 +1,16 @@
-"""What others have published: chat templates, and the schemas of the Responses API.
+"""What others have published: chat templates, and the schemas of the Responses and Messages APIs.
 
 OpenAI's schema is that of its package's types, which are generated from it. KVKEEP_TEST_OPENAPI can also name its openapi.json.
 """
 
 import functools
+import importlib
 import json
 import os
 import subprocess
+import sys
 from pathlib import Path
+from types import ModuleType
 
 import pydantic
 from jsonschema import Draft202012Validator
@@ -28,6 +31,13 @@ def packages() -> Path:
 
 def template(name: str) -> Path:
     return packages() / f"trl/chat_templates/{name}.jinja"
+
+
+def anthropic_types(module: str) -> ModuleType:
+    """Imports a module of `anthropic.types` without the client, whose dependencies are not installed."""
+    package = sys.modules.setdefault("anthropic", ModuleType("anthropic"))
+    package.__path__ = [str(packages() / "anthropic")]
+    return importlib.import_module(f"anthropic.types.{module}")
 
 
 class OpenApi:

@@ -17,14 +17,13 @@ use crate::store::{EndUsers, Lineage, Opening, unknown_source};
 
 /// Maximum number of stored responses and conversations that the references of one request can point into.
 const MAX_REFERENCED_LOGS: usize = 4096;
-const MAX_FILES: usize = 100;
-/// What hosted tools have left in a history that began with another provider.
-const HOSTED_ITEMS: [&str; 12] = [
+pub const MAX_FILES: usize = 100;
+/// What hosted tools have left in a history that began with another provider, and a text can carry.
+const HOSTED_ITEMS: [&str; 11] = [
     "clock_call",
     "clock_call_output",
     "code_interpreter_call",
     "file_search_call",
-    "image_generation_call",
     "mcp_approval_request",
     "mcp_approval_response",
     "mcp_call",
@@ -90,9 +89,7 @@ pub async fn resolve(
             | ItemBody::CustomToolCallOutput { output: ToolOutput::Parts(parts), .. } => {
                 for part in parts {
                     if part.is_file() && part.text() == Some("") {
-                        files.next().ok_or_else(|| {
-                            ApiError::invalid("input", format!("A request can have {MAX_FILES} files."))
-                        })?;
+                        files.next().ok_or_else(|| too_many_files("input"))?;
                         read_file(gateway, caller, part, users).await.map_err(|error| error.at("input"))?;
                     }
                 }
@@ -122,10 +119,8 @@ async fn read_file(gateway: &Gateway, caller: &Caller, part: &mut Content, named
             .strip_prefix("data:")
             .and_then(|url| url.split_once(";base64,"))
             .map_or(&*data, |(_, encoded)| encoded);
-        let bytes =
-            BASE64_STANDARD_NO_PAD.decode(encoded.split_ascii_whitespace().collect::<String>().trim_end_matches('='));
-        let bytes = bytes
-            .map_err(|_| ApiError::invalid("input", "'file_data' must be like data:application/pdf;base64,..."))?;
+        let bytes = from_base64(encoded)
+            .ok_or_else(|| ApiError::invalid("input", "'file_data' must be like data:application/pdf;base64,..."))?;
         *text = gateway.documents.text_of(filename, &bytes, &caller.access, named).await?;
         return Ok(());
     }
@@ -141,6 +136,15 @@ async fn read_file(gateway: &Gateway, caller: &Caller, part: &mut Content, named
     });
     (*filename, *text) = read.await?;
     Ok(())
+}
+
+pub fn too_many_files(param: &str) -> ApiError {
+    ApiError::invalid(param, format!("A request can have {MAX_FILES} files."))
+}
+
+/// Accepts line breaks, and missing padding.
+pub fn from_base64(encoded: &str) -> Option<Vec<u8>> {
+    BASE64_STANDARD_NO_PAD.decode(encoded.split_ascii_whitespace().collect::<String>().trim_end_matches('=')).ok()
 }
 
 /// Checks that each result of a tool from the index `first_new` on answers a call.
@@ -159,23 +163,26 @@ pub fn check_tool_outputs(param: &str, items: &[Item], first_new: usize) -> Resu
     Ok(())
 }
 
-/// `None` for the item of a hosted tool.
-fn item(mut fields: Fields, has_database: bool) -> Result<Option<InputItem>> {
+/// The item of a hosted tool becomes two items, and any other becomes one.
+fn item(mut fields: Fields, has_database: bool) -> Result<Vec<InputItem>> {
     let implied = if fields.contains("id") && !fields.contains("role") { "item_reference" } else { "message" };
     let body = match fields.optional::<String>("type")?.as_deref().unwrap_or(implied) {
-        "item_reference" => return Ok(Some(InputItem::Reference(fields.required("id")?))),
+        "item_reference" => return Ok(vec![InputItem::Reference(fields.required("id")?)]),
         "message" => {
             let role = fields.required("role")?;
             match text_or_parts(&mut fields, "content", has_database)? {
                 ToolOutput::Text(text) => ItemBody::text(role, text),
-                ToolOutput::Parts(content) => ItemBody::Message { role, content },
+                ToolOutput::Parts(content) if role == Speaker::User => ItemBody::Message { role, content },
+                ToolOutput::Parts(content) => {
+                    ItemBody::Message { role, content: only_texts(&fields.param("content"), content)? }
+                }
             }
         }
         "compaction" if has_database => {
             ItemBody::Compaction { encrypted_content: fields.required("encrypted_content")?, carried: Vec::new() }
         }
         "reasoning" => {
-            let mut parts = |name| fields.list(name, |fields| part(fields, false));
+            let mut parts = |name| only_texts(&fields.param(name), fields.list(name, |fields| part(fields, false))?);
             ItemBody::reasoning(
                 parts("summary")?,
                 parts("content")?,
@@ -184,12 +191,27 @@ fn item(mut fields: Fields, has_database: bool) -> Result<Option<InputItem>> {
         }
         "additional_tools" => ItemBody::AdditionalTools { role: Speaker::Developer, tools: tools(&mut fields)? },
         kind if HOSTED_ITEMS.contains(&kind) || fields.value("execution").is_some_and(|place| place == "server") => {
-            definitions::warn_of_hosted(kind);
-            return Ok(None);
+            return Ok(hosted(kind, fields).map(InputItem::New).into());
         }
         kind => call_or_result(kind, fields, has_database)?,
     };
-    Ok(Some(InputItem::New(body)))
+    Ok(vec![InputItem::New(body)])
+}
+
+/// The model reads what a hosted tool has done as the result of a function that is named after the item's type.
+fn hosted(kind: &str, mut fields: Fields) -> [ItemBody; 2] {
+    let call_id = fields.value("id").as_ref().and_then(Value::as_str).unwrap_or(kind).to_owned();
+    let output = ToolOutput::Text(Value::from(fields.into_rest()).to_string());
+    let (name, arguments) = (kind.to_owned(), "{}".to_owned());
+    let call = ItemBody::FunctionCall { call_id: call_id.clone(), name, namespace: None, arguments };
+    [call, ItemBody::FunctionCallOutput { call_id, output }]
+}
+
+/// Chat templates have a place for images only in the user's messages and in the results of tools.
+fn only_texts(param: &str, parts: Vec<Content>) -> Result<Vec<Content>> {
+    let Some(index) = parts.iter().position(|part| part.text().is_none()) else { return Ok(parts) };
+    let what = "parts of type 'input_image' here. Put the image into a message of the user";
+    Err(ApiError::unsupported(&format!("{param}[{index}].type"), what))
 }
 
 fn call_or_result(kind: &str, mut fields: Fields, has_database: bool) -> Result<ItemBody> {

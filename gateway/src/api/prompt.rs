@@ -176,11 +176,13 @@ fn documents_first(parts: &[Content]) -> impl Iterator<Item = &Content> {
 
 fn rendered(part: &Content) -> Option<Cow<'_, str>> {
     match part {
-        Content::InputFile { filename, text, .. } => {
-            Some(format!("<document>\n{}\n<name>{filename}</name>\n</document>", text.trim_end()).into())
-        }
+        Content::InputFile { filename, text, .. } => Some(document(text, filename).into()),
         _ => part.text().map(Cow::from),
     }
+}
+
+pub fn document(text: &str, name: &str) -> String {
+    format!("<document>\n{}\n<name>{name}</name>\n</document>", text.trim_end())
 }
 
 fn text(parts: &[Content]) -> String {

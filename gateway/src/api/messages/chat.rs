@@ -2,6 +2,8 @@
 
 use serde_json::{Map, Value, json};
 
+use super::content::{self, text_part, unsupported};
+use crate::api::fields::{Fields, each};
 use crate::error::{ApiError, Result};
 
 /// These mean the same in both APIs.
@@ -17,11 +19,16 @@ pub fn translate(request: Map<String, Value>, is_llama_server: bool) -> Result<M
     let Value::Array(turns) = request["messages"].take() else {
         return Err(ApiError::invalid("messages", "'messages' must be a list of messages."));
     };
+    if request["thread"]["type"] == "continue" {
+        return Err(ApiError::unsupported("thread", "continuing a 'thread'. Send the whole history"));
+    }
     let mut messages = Vec::new();
     if !request["system"].is_null() {
-        messages.push(json!({"role": "system", "content": system_text(&request["system"])}));
+        messages.push(system_message(request["system"].take())?);
     }
-    messages.extend(turns.into_iter().flat_map(|turn| messages_of(turn, is_llama_server)));
+    for (index, turn) in turns.into_iter().enumerate() {
+        messages.extend(messages_of(&format!("messages[{index}].content"), turn, is_llama_server)?);
+    }
 
     let mut set = |name: &str, value: Value| {
         if !value.is_null() {
@@ -36,9 +43,10 @@ pub fn translate(request: Map<String, Value>, is_llama_server: bool) -> Result<M
     set("stream", true.into());
     set("stream_options", json!({"include_usage": true}));
     set("stop", request["stop_sequences"].clone());
-    if let tools @ [_, ..] = list(&request["tools"]) {
+    let tools = each("tools", list(&request["tools"]).to_vec(), function)?;
+    if !tools.is_empty() {
         let choice = &request["tool_choice"];
-        set("tools", tools.iter().map(function).collect());
+        set("tools", tools.into());
         set("tool_choice", tool_choice(choice, is_llama_server));
         set("parallel_tool_calls", (choice["disable_parallel_tool_use"] == true).then_some(false).into());
     }
@@ -76,26 +84,40 @@ pub fn system_text(system: &Value) -> String {
 }
 
 fn texts(content: &Value) -> impl Iterator<Item = &str> {
-    content.as_str().into_iter().chain(blocks(content, "text").filter_map(|block| block["text"].as_str()))
+    let blocks = list(content).iter().filter(|block| block["type"] == "text");
+    content.as_str().into_iter().chain(blocks.filter_map(|block| block["text"].as_str()))
 }
 
-fn blocks<'a>(content: &'a Value, kind: &'a str) -> impl Iterator<Item = &'a Value> {
-    list(content).iter().filter(move |block| block["type"] == kind)
+fn system_message(system: Value) -> Result<Value> {
+    let message = json!({"role": "system", "content": system_text(&system)});
+    for (kind, mut block) in content::blocks("system", system)? {
+        if kind != "text" {
+            return Err(unsupported("blocks", &kind, &block));
+        }
+        block.required::<String>("text")?;
+    }
+    Ok(message)
 }
 
 /// Each result of a tool becomes a message of its own.
-fn messages_of(turn: Value, is_llama_server: bool) -> Vec<Value> {
-    let content = &turn["content"];
-    if !content.is_array() {
-        let is_empty_answer = content.is_null() && turn["role"] == "assistant";
-        return if is_empty_answer { Vec::new() } else { vec![turn] };
+fn messages_of(param: &str, mut turn: Value, is_llama_server: bool) -> Result<Vec<Value>> {
+    let is_answer = turn["role"] == "assistant";
+    if turn["content"].is_null() || turn["content"].is_string() {
+        let is_empty_answer = is_answer && turn["content"].is_null();
+        return Ok(if is_empty_answer { Vec::new() } else { vec![turn] });
     }
-    let mut messages: Vec<_> = blocks(content, "tool_result").map(result).collect();
-    let parts = parts_of(content);
-    let calls = blocks(content, "tool_use").map(call).collect::<Vec<_>>();
-    let thinking: String = blocks(content, "thinking").filter_map(|block| block["thinking"].as_str()).collect();
+    let (mut messages, mut parts, mut calls) = (Vec::new(), Vec::new(), Vec::new());
+    let mut thinking = String::new();
+    for (kind, mut block) in content::blocks(param, turn["content"].take())? {
+        match &*kind {
+            "tool_result" => messages.push(result(block)?),
+            "tool_use" if is_answer => calls.push(call(block)),
+            "thinking" if is_answer => thinking.extend(block.optional::<String>("thinking")?),
+            _ => parts.extend(content::parts(&kind, block)?),
+        }
+    }
     if parts.is_empty() && calls.is_empty() && thinking.is_empty() {
-        return messages;
+        return Ok(messages);
     }
     let mut message = json!({"role": turn["role"]});
     message["content"] = if parts.is_empty() { "".into() } else { parts.into() };
@@ -108,40 +130,45 @@ fn messages_of(turn: Value, is_llama_server: bool) -> Vec<Value> {
         message["reasoning_content"] = thinking.into();
     }
     messages.insert(if is_llama_server { 0 } else { messages.len() }, message);
-    messages
+    Ok(messages)
 }
 
-fn parts_of(content: &Value) -> Vec<Value> {
-    let part = |block: &Value| match (block["type"].as_str()?, &block["source"]) {
-        ("text", _) => Some(json!({"type": "text", "text": block["text"]})),
-        ("image", source) => {
-            let kind = source["media_type"].as_str().unwrap_or("image/jpeg");
-            let inline = source["data"].as_str().map(|data| format!("data:{kind};base64,{data}"));
-            Some(json!({"type": "image_url", "image_url": {"url": inline.as_deref().or(source["url"].as_str())?}}))
-        }
-        _ => None,
-    };
-    list(content).iter().filter_map(part).collect()
+fn call(mut block: Fields) -> Value {
+    let arguments = block.value("input").map_or_else(|| "{}".to_owned(), |input| input.to_string());
+    let function = json!({"name": block.value("name"), "arguments": arguments});
+    json!({"id": block.value("id"), "type": "function", "function": function})
 }
 
-fn call(block: &Value) -> Value {
-    let arguments = block.get("input").map_or_else(|| "{}".to_owned(), Value::to_string);
-    json!({"id": block["id"], "type": "function", "function": {"name": block["name"], "arguments": arguments}})
+fn result(mut block: Fields) -> Result<Value> {
+    let mut parts = Vec::new();
+    // A chat completion has no field for the outcome.
+    match (block.optional("is_error")?, block.optional::<String>("status")?.as_deref()) {
+        (Some(true), _) | (_, Some("failed")) => parts.push(text_part("The tool has failed.\n".to_owned())),
+        (_, Some("running")) => parts.push(text_part("The tool is still running.\n".to_owned())),
+        _ => {}
+    }
+    for (kind, inner) in content::blocks(&block.param("content"), block.value("content").unwrap_or_default())? {
+        parts.extend(content::parts(&kind, inner)?);
+    }
+    let text: Option<String> = parts.iter().map(|part| part["text"].as_str()).collect();
+    let mut message = json!({"role": "tool", "tool_call_id": block.value("tool_use_id")});
+    message["content"] = text.map_or(parts.into(), Value::from);
+    Ok(message)
 }
 
-fn result(block: &Value) -> Value {
-    let mut message = json!({"role": "tool", "tool_call_id": block["tool_use_id"]});
-    let content = &block["content"];
-    let has_image = blocks(content, "image").next().is_some();
-    message["content"] = if has_image { parts_of(content).into() } else { text_of(content).into() };
-    message
-}
-
-fn function(tool: &Value) -> Value {
-    let [name, description] = ["name", "description"].map(|field| tool[field].as_str().unwrap_or_default());
+fn function(mut tool: Fields) -> Result<Value> {
+    // A set of tools has a type instead of a name.
+    if !tool.contains("name")
+        && let Some(kind) = tool.optional::<String>("type")?
+    {
+        return Err(unsupported("tools", &kind, &tool));
+    }
+    let name: String = tool.required("name")?;
+    let mut description: String = tool.optional("description")?.unwrap_or_default();
+    description.extend(tool.value("input_examples").map(|examples| format!("\n\nExamples of its input: {examples}")));
     let mut function = json!({"type": "function", "function": {"name": name, "description": description}});
-    function["function"]["parameters"] = tool.get("input_schema").cloned().unwrap_or_else(|| json!({}));
-    function
+    function["function"]["parameters"] = tool.value("input_schema").unwrap_or_else(|| json!({}));
+    Ok(function)
 }
 
 fn tool_choice(choice: &Value, is_llama_server: bool) -> Value {

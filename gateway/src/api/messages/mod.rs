@@ -1,11 +1,12 @@
 //! Anthropic's Messages API. It passes through, unless the engine would drop the fields that choose a slot or keep tenants apart. Then `chat`
-//! translates the request into a chat completion, and `answer` translates the reply back.
+//! and `content` translate the request into a chat completion, and `answer` translates the reply back.
 //!
 //! Unlike llama-server, the translation follows Anthropic's API in leaving a prefill out of the reply. With build 9222,
 //! `stop_sequences` end the answer, but the reply does not name the one that did.
 
 mod answer;
 mod chat;
+mod content;
 
 use std::sync::Arc;
 
@@ -32,6 +33,9 @@ pub async fn create(gateway: &Gateway, mut caller: Caller) -> Result<Response> {
         return relay_turn(gateway, &caller, &turn, body, false).await;
     }
     let is_streamed = field(&body, "stream") == true;
+    if let Some(messages) = body.get_mut("messages") {
+        content::read_documents(gateway, &caller, &options.users, messages).await?;
+    }
     let mut body = chat::translate(body, gateway.cache.may_be_llama_server().await)?;
     let running = gateway.cache.begin(&turn, CHAT_ROUTE, &mut body).await;
     let reply = accepted(gateway, gateway.engine.post_for(&caller.report, CHAT_ROUTE, body).await?).await?;

@@ -183,8 +183,8 @@ fn tool(mut fields: Fields, namespace: Option<&str>) -> Result<Option<Tool>> {
     Ok(Some(tool))
 }
 
-/// Warns once for each type of tool or item, because agents send the same ones with every request.
-pub fn warn_of_hosted(type_name: &str) {
+/// Warns once for each type of tool, because agents send the same ones with every request.
+fn warn_of_hosted(type_name: &str) {
     static WARNED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
     let mut warned = WARNED.lock();
     let name = quoted(type_name);

@@ -30,6 +30,8 @@ pub struct Namespace {
     pub(crate) client: Client,
     /// Whether puts may bypass TLS. They never do if the layout is unknown.
     pub(crate) may_travel_plain: bool,
+    /// The only start of the server that may store blocks under this handle. `None`: any.
+    pub(crate) only_epoch: Option<u64>,
 }
 
 /// A granted lease.
@@ -61,6 +63,12 @@ impl Namespace {
 
     pub(crate) fn wire_handle(&self) -> Option<v1::Handle> {
         Some(convert::handle_to_proto(self.handle))
+    }
+
+    /// Returns the handle for a put. After a restart from an older copy of the catalogue, it can belong to another namespace, which must
+    /// not get these bytes. `None` makes the server refuse the put.
+    pub(crate) fn handle_for_put(&self) -> Option<v1::Handle> {
+        self.wire_handle().filter(|_| self.only_epoch.is_none_or(|epoch| epoch == self.client.server_epoch()))
     }
 
     /// Switches the namespace to new weights and returns it with its new weights version. Fails if another client
@@ -309,6 +317,7 @@ impl Client {
             weights_id: reply.weights_id,
             client: self.clone(),
             may_travel_plain: may_travel_plain(name, layout),
+            only_epoch: None,
         })
     }
 
@@ -331,6 +340,7 @@ impl Client {
             weights_id: String::new(),
             client: self.clone(),
             may_travel_plain: false,
+            only_epoch: None,
         }
     }
 }

@@ -111,7 +111,7 @@ impl<'a> TransferCall<'a> {
                     self.pending.named_memory.store(true, Ordering::Release);
                     ns.put_from(&piece, &call).await
                 };
-                let outcomes = self.valid(self.io.run(&self.call, until, store).await)?;
+                let outcomes = self.valid(self.io.run_across_restart(&self.call, until, store).await)?;
                 let lost = outcomes.iter().rev().find_map(|outcome| match outcome {
                     PartOutcome::Refused(error) => Miss::from_error(error.clone()).ok().filter(is_loss),
                     _ => None,

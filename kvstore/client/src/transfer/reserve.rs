@@ -64,7 +64,7 @@ impl Namespace {
         }
         v1::ReserveRequest {
             ctx: Some(ctx),
-            handle: self.wire_handle(),
+            handle: self.handle_for_put(),
             parent_key: put.parent_of(asked.start).unwrap_or_default(),
             first_block: put.first_block.saturating_add(asked.start as u32),
             blocks,

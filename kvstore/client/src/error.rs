@@ -69,6 +69,8 @@ pub struct Error {
     pub(crate) in_doubt: bool,
     /// Whether a region cannot be registered. Its bytes can still be sent over the connection.
     pub(crate) is_region_refused: bool,
+    /// Whether the call has named a region that the server no longer has. Another attempt registers it again.
+    pub(crate) is_region_forgotten: bool,
     context: Vec<(Cow<'static, str>, String)>,
     source: Option<Arc<dyn std::error::Error + Send + Sync>>,
 }
@@ -84,6 +86,7 @@ impl Error {
             may_have_run: false,
             in_doubt: false,
             is_region_refused: false,
+            is_region_forgotten: false,
             context: Vec::new(),
             source: None,
         }
@@ -157,6 +160,12 @@ impl Error {
     pub(crate) fn in_registration(mut self) -> Self {
         self.is_region_refused = !self.is_unreachable();
         self
+    }
+
+    /// Returns the id of a region that the server does not have, if that is why it has refused the call.
+    pub(crate) fn expired_region(&self) -> Option<u32> {
+        let (_, id) = self.context().find(|(name, _)| *name == "region_id")?;
+        id.parse().ok().filter(|_| self.kind == ErrorKind::Refused(CoreKind::Expired))
     }
 
     /// Marks that an immediate retry cannot help.

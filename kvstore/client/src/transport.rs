@@ -35,6 +35,8 @@ pub(crate) use safety::Safety;
 
 /// Maximum number of additional hellos in one call.
 const MAX_HELLOS_PER_CALL: u32 = 3;
+/// Maximum number of regions that one call registers again. By default, a server accepts 64 of an instance.
+const MAX_RENEWALS_PER_CALL: u32 = 256;
 /// Time between two rounds of pings, if the endpoint lists several servers.
 const PING_EVERY: Duration = Duration::from_millis(200);
 
@@ -97,6 +99,7 @@ pub(crate) struct Tries<'a> {
     deadline: Instant,
     made: u32,
     hellos: u32,
+    renewals: u32,
     /// Whether a closed connection has been replaced already.
     reconnected: bool,
     /// The first error that showed that the server is unreachable.
@@ -179,6 +182,7 @@ impl ClientInner {
             deadline: Instant::now() + time_limit,
             made: 1,
             hellos: 0,
+            renewals: 0,
             reconnected: false,
             lost: None,
             patience: (self.config.on_unreachable == OnUnreachable::Misses).then_some(self.config.liveness_timeout),
@@ -289,6 +293,10 @@ impl Tries<'_> {
             // The server only asked for a hello. This costs no retry, but has its own limit.
             self.hellos += 1;
             return if self.hellos <= MAX_HELLOS_PER_CALL { Ok(()) } else { Err(error) };
+        }
+        if error.is_region_forgotten {
+            self.renewals += 1;
+            return if self.renewals <= MAX_RENEWALS_PER_CALL { Ok(()) } else { Err(error) };
         }
         let budget = self.shared.bucket.budget();
         let error = match self.lost.take() {

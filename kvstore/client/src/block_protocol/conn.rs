@@ -6,7 +6,7 @@
 use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use kvkeep_core::InstanceId;
@@ -56,6 +56,8 @@ pub(crate) struct Conn {
     calls: CallConnection,
     /// Instance id of the client.
     pub(crate) instance: InstanceId,
+    /// Ends with the client whose pool has the connection.
+    pub(crate) client: Weak<()>,
     /// Answer to the hello.
     pub(crate) hello: Arc<Greeting>,
     /// The server's process, if it is on this host.
@@ -107,13 +109,19 @@ impl Conn {
         frames.peer = peer;
         let calls = CallConnection::new(frames, write, liveness_timeout);
         let hello = Arc::new(Greeting::unknown());
-        let mut conn = Self { calls, instance: config.instance, hello, server, socket, turn_bytes: 0 };
+        let mut conn =
+            Self { calls, instance: config.instance, client: Weak::new(), hello, server, socket, turn_bytes: 0 };
         let request = connection::hello_request(config);
         match conn.call("hello", Message::Hello(request)).await.map_err(Error::in_hello)? {
             Message::HelloReply(reply) => conn.hello = Arc::new(Greeting::from_proto(reply)?),
             _ => return Err(Error::protocol("the answer to the hello has the wrong type")),
         }
         Ok(conn)
+    }
+
+    /// Whether the server counts the regions of an instance from 1 again when the instance comes back after its end.
+    pub(crate) fn reuses_region_ids(&self) -> bool {
+        !self.hello.has("unique_region_ids")
     }
 
     /// Sends a frame of a call.

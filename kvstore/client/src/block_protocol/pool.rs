@@ -45,6 +45,8 @@ pub(crate) struct Pool {
     /// One for each connection that stripes may occupy.
     places: Semaphore,
     threads: TcpThreads,
+    /// See [`Conn::client`].
+    alive: Arc<()>,
     pub(crate) options: TcpOptions,
     pub(crate) breaker: Breaker,
     /// A simulated failure. Another thread can set it, see `engine::lifecycle`.
@@ -68,6 +70,7 @@ impl Pool {
             permits: Arc::new(Semaphore::new(options.connections)),
             places: Semaphore::new(for_transfers(options.connections)),
             threads: TcpThreads::new(options.threads),
+            alive: Arc::default(),
             options,
             breaker: Breaker::default(),
             fault: std::sync::Mutex::default(),
@@ -95,7 +98,8 @@ impl Pool {
         if let Some(conn) = self.idle.lock().pop_back() {
             return Ok((PooledConnection { pool: self, conn: Some(conn), change, _permit: permit }, None));
         }
-        let conn = Conn::dial(&address, config).await?;
+        let mut conn = Conn::dial(&address, config).await?;
+        conn.client = Arc::downgrade(&self.alive);
         let hello = Arc::clone(&conn.hello);
         Ok((PooledConnection { pool: self, conn: Some(conn), change, _permit: permit }, Some(hello)))
     }

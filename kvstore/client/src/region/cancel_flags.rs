@@ -72,13 +72,6 @@ impl CancelFlags {
         Ok(Some(CallCancelFlag { flags: Arc::clone(self), region, offset, server, open: true }))
     }
 
-    /// Makes the next call register the region again, because the server lost it.
-    pub(crate) fn forget(&self, instance: kvkeep_core::InstanceId) {
-        if let Some(region) = &self.0.lock().region {
-            region.forget(instance);
-        }
-    }
-
     /// Checks the memory that is in doubt. Returns how many calls still have some.
     pub(crate) fn settle(&self) -> usize {
         let mut state = self.0.lock();

@@ -40,7 +40,7 @@ use std::fs::File;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::ptr::NonNull;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
@@ -89,8 +89,24 @@ struct ProcessRegion {
 /// The answer of a server to a region.
 #[derive(Debug)]
 enum Registration {
-    Accepted(u32),
+    Accepted {
+        id: u32,
+        /// Set if the server gives the id to another region after the instance has ended, as servers up to 0.5 do. The id is then used only
+        /// while the client that registered it keeps the instance alive.
+        only_while: Option<Weak<()>>,
+    },
     Refused(Instant, Error),
+}
+
+impl Registration {
+    /// Returns the id, if it can be used.
+    fn id(&self) -> Option<u32> {
+        match self {
+            Self::Accepted { only_while: Some(client), .. } if client.strong_count() == 0 => None,
+            Self::Accepted { id, .. } => Some(*id),
+            Self::Refused(..) => None,
+        }
+    }
 }
 
 /// The memory of one part.
@@ -274,9 +290,12 @@ impl Region {
         const METHOD: &str = "register_region";
         let server = (conn.instance, conn.hello.server_epoch);
         match self.ids().get(&server) {
-            Some(Registration::Accepted(id)) => return Ok(*id),
             Some(Registration::Refused(at, error)) if at.elapsed() < REFUSAL_LIFE => return Err(error.clone()),
-            _ => {}
+            known => {
+                if let Some(id) = known.and_then(Registration::id) {
+                    return Ok(id);
+                }
+            }
         }
         let memory = &self.0.memory;
         let (descriptor, start) =
@@ -294,11 +313,14 @@ impl Region {
             ids.clear(); // nearly all are from earlier starts; the others register again
         }
         match answer {
-            Ok(id) => drop(ids.insert(server, Registration::Accepted(id))),
+            Ok(id) => {
+                let only_while = conn.reuses_region_ids().then(|| Weak::clone(&conn.client));
+                ids.insert(server, Registration::Accepted { id, only_while });
+            }
             // A concurrent call may have registered it, and so have used up the limit.
-            Err(ref error) => match ids.get(&server) {
-                Some(Registration::Accepted(id)) => return Ok(*id),
-                _ => drop(ids.insert(server, Registration::Refused(Instant::now(), error.clone()))),
+            Err(ref error) => match ids.get(&server).and_then(Registration::id) {
+                Some(id) => return Ok(id),
+                None => drop(ids.insert(server, Registration::Refused(Instant::now(), error.clone()))),
             },
         }
         answer
@@ -306,15 +328,12 @@ impl Region {
 
     /// Returns the id of the region on a server, if it is registered.
     pub(crate) fn registered_id(&self, instance: InstanceId, epoch: u64) -> Option<u32> {
-        match self.ids().get(&(instance, epoch))? {
-            Registration::Accepted(id) => Some(*id),
-            Registration::Refused(..) => None,
-        }
+        self.ids().get(&(instance, epoch))?.id()
     }
 
-    /// Removes the stored ids, because the server does not have the region any more.
-    pub(crate) fn forget(&self, instance: InstanceId) {
-        self.ids().retain(|(i, _), _| *i != instance);
+    /// Makes the next call register the region again. `only`: unless it has another id than this one.
+    pub(crate) fn forget(&self, instance: InstanceId, only: Option<u32>) {
+        self.ids().retain(|(i, _), known| *i != instance || only.is_some_and(|id| known.id() != Some(id)));
     }
 }
 

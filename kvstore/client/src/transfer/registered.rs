@@ -17,7 +17,7 @@ use crate::block_protocol::pool::PooledConnection;
 use crate::call::Call;
 use crate::client::Client;
 use crate::convert;
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, Result};
 use crate::get::item::{GetItem, GetResult};
 use crate::lookup::{CachedPrefix, LookupQuery};
 use crate::namespace::Namespace;
@@ -276,6 +276,7 @@ impl Client {
         let request = request(named, cancel_flag).pack();
         let answer = bounded(Req::METHOD, left, borrowed.conn().call(Req::METHOD, request)).await;
         let descriptor = borrowed.conn().frames().take_descriptor();
+        let reuses_ids = borrowed.conn().reuses_region_ids();
         let is_lost = answer.as_ref().is_err_and(Error::is_unreachable);
         match shared.block_answered(borrowed, answer) {
             Err(mut e) if is_lost => {
@@ -286,15 +287,18 @@ impl Client {
                 };
                 Err(e)
             }
-            answer => {
-                flag.into_iter().for_each(CallCancelFlag::answered);
-                if answer.as_ref().is_err_and(|e| e.kind() == ErrorKind::Refused(kvkeep_core::ErrorKind::Expired)) {
-                    // The instance may have ended on the server, and its regions with it. The next attempt registers
-                    // them again.
-                    let instance = shared.config.instance;
-                    buffers.flat_map(MemorySlice::regions).for_each(|region| region.forget(instance));
-                    shared.cancel_flags.forget(instance);
+            mut answer => {
+                if let Err(error) = &mut answer
+                    && let Some(id) = error.expired_region()
+                {
+                    // A second registration of the other regions would count for the limits, so they keep their ids if that is safe.
+                    let only = (!reuses_ids).then_some(id);
+                    let named = buffers.flat_map(MemorySlice::regions);
+                    named.for_each(|region| region.forget(shared.config.instance, only));
+                    flag.iter().for_each(|flag| flag.region.forget(shared.config.instance, only));
+                    error.is_region_forgotten = true;
                 }
+                flag.into_iter().for_each(CallCancelFlag::answered);
                 Ok((Req::unpack(answer?)?, descriptor))
             }
         }
@@ -397,7 +401,10 @@ impl Client {
         let shared = &self.shared;
         let instance = shared.config.instance;
         let Some(region_id) = region.registered_id(instance, self.server_epoch()) else { return Ok(()) };
-        region.forget(instance);
-        shared.call(call, |_| v1::UnregisterRegionRequest { region_id }).await.map(|_| ())
+        region.forget(instance, None);
+        match shared.call(call, |_| v1::UnregisterRegionRequest { region_id }).await {
+            Err(error) if error.expired_region().is_none() => Err(error),
+            _ => Ok(()),
+        }
     }
 }

@@ -82,6 +82,7 @@ impl Api {
                 ("backup", true),
                 ("loans", true),
                 ("loans_in_any_file", true),
+                ("unique_region_ids", true),
                 (kvkeep_memory::values::FEATURE, true),
                 (kvkeep_wire::session_kind::PERSISTENT_FEATURE, true),
                 ("plain_blocks", self.config.listen.plain_blocks && self.config.listen.tls_cert.is_some()),

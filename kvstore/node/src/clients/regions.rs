@@ -1,10 +1,14 @@
 //! Memory regions of clients. A region belongs to an instance. All connections of the instance can use it, and it ends with the
 //! instance.
+//!
+//! An instance can come back after its end, and still remember the ids of its regions. The ids therefore come from one counter of
+//! the node, which starts at a random number.
 
 use std::collections::HashMap;
 use std::ops::Deref;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use kvkeep_core::{Error, ErrorKind, InstanceId, Result};
@@ -22,8 +26,16 @@ use crate::config::limits::LimitsSection;
 const UNREGISTER_WAIT: Duration = Duration::from_secs(10);
 
 /// All regions of a node.
-#[derive(Default)]
-pub struct Regions(Mutex<HashMap<InstanceId, InstanceRegions>>);
+pub struct Regions {
+    by_instance: Mutex<HashMap<InstanceId, InstanceRegions>>,
+    next_id: AtomicU32,
+}
+
+impl Default for Regions {
+    fn default() -> Self {
+        Self { by_instance: Mutex::default(), next_id: AtomicU32::new(rand::random()) }
+    }
+}
 
 /// A region. It exists while it is registered or a call uses it.
 pub struct UsedRegion {
@@ -73,14 +85,14 @@ impl Regions {
         })?;
         let v1::RegisterRegionRequest { offset, length } = request;
         // The limits are checked before the memory is mapped, and again after that.
-        self.0.lock().entry(instance).or_default().may_add(&config.limits, length)?;
+        self.by_instance.lock().entry(instance).or_default().may_add(&config.limits, length)?;
         let region = ClientRegion::new(descriptor, offset, length, via.may_map(&config.auth))?;
         let mapped = region.is_mapped();
         failpoint::at("register_region.mapped");
-        let mut all = self.0.lock();
+        let mut all = self.by_instance.lock();
         let registered = all.entry(instance).or_default();
         registered.may_add(&config.limits, length)?;
-        let reply = v1::RegisterRegionReply { region_id: registered.add(region), mapped };
+        let reply = v1::RegisterRegionReply { region_id: registered.add(region, &self.next_id), mapped };
         Ok(PendingRegistration { regions: Arc::clone(self), instance, reply, confirmed: false })
     }
 
@@ -89,7 +101,7 @@ impl Regions {
     /// # Errors
     /// `Expired` if it does not exist.
     pub fn get(&self, instance: InstanceId, id: u32) -> Result<Arc<UsedRegion>> {
-        let region = || self.0.lock().get(&instance)?.regions.get(&id)?.region.clone();
+        let region = || self.by_instance.lock().get(&instance)?.regions.get(&id)?.region.clone();
         region().ok_or_else(|| {
             Error::new(ErrorKind::Expired, "this instance has no such region: register it again").with("region_id", id)
         })
@@ -107,7 +119,7 @@ impl Regions {
         tokio::time::timeout(UNREGISTER_WAIT, unused.cancelled()).await.map_err(|_| {
             Error::new(ErrorKind::Unavailable, "calls still use the region: unregister it again").with("region_id", id)
         })?;
-        if let Some(registered) = self.0.lock().get_mut(&instance) {
+        if let Some(registered) = self.by_instance.lock().get_mut(&instance) {
             registered.forget_unused();
         }
         Ok(())
@@ -115,14 +127,14 @@ impl Regions {
 
     /// Removes the regions of an instance that has ended.
     pub fn end_instance(&self, instance: InstanceId) {
-        let gone = self.0.lock().remove(&instance);
+        let gone = self.by_instance.lock().remove(&instance);
         // This is outside of the lock, because unmapping is slow.
         drop(gone);
     }
 
     /// Returns the number of regions and their bytes.
     pub fn usage(&self) -> (u64, u64) {
-        let mut all = self.0.lock();
+        let mut all = self.by_instance.lock();
         all.values_mut().for_each(InstanceRegions::forget_unused);
         (all.values().map(|r| r.regions.len() as u64).sum(), all.values().map(InstanceRegions::bytes).sum())
     }
@@ -131,7 +143,7 @@ impl Regions {
     /// ended. Until then the region counts for the limits of its instance.
     fn close(&self, instance: InstanceId, id: u32) -> Option<CancellationToken> {
         let (region, unused) = {
-            let mut all = self.0.lock();
+            let mut all = self.by_instance.lock();
             let entry = all.get_mut(&instance)?.regions.get_mut(&id)?;
             (entry.region.take(), entry.unused.clone())
         };
@@ -173,7 +185,6 @@ impl Drop for PendingRegistration {
 #[derive(Default)]
 struct InstanceRegions {
     regions: HashMap<u32, RegionEntry>,
-    last_id: u32,
 }
 
 impl InstanceRegions {
@@ -206,13 +217,18 @@ impl InstanceRegions {
         Ok(())
     }
 
-    /// Adds a region, and returns its number.
-    fn add(&mut self, region: ClientRegion) -> u32 {
+    /// Adds a region, and returns its id.
+    fn add(&mut self, region: ClientRegion, next_id: &AtomicU32) -> u32 {
         let (bytes, unused) = (region.len(), CancellationToken::new());
         let region = Some(Arc::new(UsedRegion { region, _unused: unused.clone().drop_guard() }));
-        self.last_id += 1;
-        self.regions.insert(self.last_id, RegionEntry { region, bytes, unused });
-        self.last_id
+        loop {
+            // The counter wraps around, and 0 stands for a call without a cancel flag.
+            let id = next_id.fetch_add(1, Ordering::Relaxed);
+            if id != 0 && !self.regions.contains_key(&id) {
+                self.regions.insert(id, RegionEntry { region, bytes, unused });
+                return id;
+            }
+        }
     }
 }
 
@@ -225,13 +241,26 @@ mod tests {
 
     const ONE: InstanceId = InstanceId([1; 16]);
 
-    #[tokio::test]
-    async fn a_region_is_unregistered_when_the_last_call_that_uses_it_has_ended() {
+    fn add(regions: &Regions) -> u32 {
         let memory = rustix::fs::memfd_create("test", MemfdFlags::CLOEXEC).unwrap();
         rustix::fs::fallocate(&memory, FallocateFlags::empty(), 0, 4096).unwrap();
-        let regions = Regions::default();
         let region = ClientRegion::new(memory, 0, 4096, true).unwrap();
-        let id = regions.0.lock().entry(ONE).or_default().add(region);
+        regions.by_instance.lock().entry(ONE).or_default().add(region, &regions.next_id)
+    }
+
+    #[test]
+    fn ids_that_wrap_around_skip_zero_and_those_in_use() {
+        let regions = Regions::default();
+        regions.next_id.store(1, Ordering::Relaxed);
+        assert_eq!(add(&regions), 1);
+        regions.next_id.store(u32::MAX, Ordering::Relaxed);
+        assert_eq!([add(&regions), add(&regions)], [u32::MAX, 2]);
+    }
+
+    #[tokio::test]
+    async fn a_region_is_unregistered_when_the_last_call_that_uses_it_has_ended() {
+        let regions = Regions::default();
+        let id = add(&regions);
         let call = regions.get(ONE, id).unwrap();
         {
             let mut given_up = std::pin::pin!(regions.unregister(ONE, id));
@@ -243,6 +272,6 @@ mod tests {
         drop(call);
         again.await.unwrap();
         assert_eq!(regions.unregister(ONE, id).await.unwrap_err().kind(), ErrorKind::Expired);
-        assert_eq!(regions.0.lock()[&ONE].bytes(), 0);
+        assert_eq!(regions.by_instance.lock()[&ONE].bytes(), 0);
     }
 }

@@ -73,8 +73,6 @@ struct FoundSlot {
 struct Examined {
     file: Box<ArenaFile>,
     found: Vec<FoundSlot>,
-    /// The largest generation of all entries, in use or not.
-    generation: u64,
     torn: u64,
     damaged: u64,
 }
@@ -194,7 +192,7 @@ fn examine(shared: &ArenaShared, index: u16, header: &ArenaFileHeader, until: In
     let mut file = ArenaFile::new(Arc::clone(&mapping), path, header.nonce)
         .ok_or_else(|| io::Error::other("the file is too short"))?;
     file.tenant = Some(header.tenant);
-    let (mut found, mut last, mut torn, mut damaged) = (Vec::new(), 0, 0, 0);
+    let (mut found, mut torn, mut damaged) = (Vec::new(), 0, 0);
     for record in 0..MAX_EXTENTS {
         let at = HEADER_BYTES + record * RECORD_BYTES;
         let shape =
@@ -205,8 +203,6 @@ fn examine(shared: &ArenaShared, index: u16, header: &ArenaFileHeader, until: In
             let unit = extent.shape.slot_unit(slot);
             let right = decode_entry(extent.entry(slot), header.nonce, unit, extent.shape.slot_bytes())
                 .filter(|(generation, meta)| (1..=MAX_GENERATION).contains(generation) && meta.tenant == header.tenant);
-            // Freed slots count too: a process that mapped the file in the previous run may still compare their generation.
-            last = right.as_ref().map_or(last, |(generation, _)| last.max(*generation));
             if entry_state(extent.entry(slot)) != STATE_PUBLISHED {
                 continue;
             }
@@ -226,7 +222,7 @@ fn examine(shared: &ArenaShared, index: u16, header: &ArenaFileHeader, until: In
             found.push(FoundSlot { start, slot, at: SlotAt { file: index, unit, generation }, meta, memory });
         }
     }
-    Ok(Examined { file: Box::new(file), found, generation: last, torn, damaged })
+    Ok(Examined { file: Box::new(file), found, torn, damaged })
 }
 
 /// Offers the parts of a file, and adds the file with the accepted parts to the state.
@@ -236,7 +232,7 @@ fn install(
     offer: &mut dyn FnMut(&PartMeta, SlotRef) -> bool,
     report: &mut AdoptionReport,
 ) -> Result<()> {
-    let Examined { mut file, found, generation, torn, damaged } = examined;
+    let Examined { mut file, found, torn, damaged } = examined;
     report.torn += torn;
     report.damaged += damaged;
     let (mut used, mut payload, mut parts) = (0, 0, 0);
@@ -299,7 +295,6 @@ fn install(
     }
     state.used_bytes += used;
     state.payload_bytes += payload;
-    state.next_generation = if generation >= MAX_GENERATION { 1 } else { state.next_generation.max(generation + 1) };
     let domain = state.domains.entry(tenant).or_default();
     domain.used_bytes += used;
     domain.parts += parts;

@@ -28,7 +28,8 @@ impl Purpose {
 /// bits 50..64 file | 32..50 first unit of the slot in the file, never 0 | 0..32 low bits of the generation
 /// ```
 /// Generations count the reservations of the arena. An old reference could only be wrong if the same slot were reserved exactly
-/// 2^32 reservations later.
+/// 2^32 reservations later. The count starts at a random number, because a process that has mapped a file in an earlier run may still
+/// compare a generation of which the file has kept no trace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SlotAt {
     pub(super) file: u16,

@@ -96,7 +96,7 @@ pub(super) struct AllocatorState {
     pub(super) retired: VecDeque<Box<ArenaFile>>,
     /// Size of those, and of the files that are being removed.
     pub(super) retired_bytes: u64,
-    pub(super) next_generation: u64,
+    next_generation: u64,
     pub(super) closed: bool,
     pub(super) grow_failed: Option<Instant>,
     pub(super) grow_failures: u64,
@@ -133,7 +133,7 @@ impl AllocatorState {
             emptied: BTreeSet::new(),
             retired: VecDeque::new(),
             retired_bytes: 0,
-            next_generation: 1,
+            next_generation: rand::random_range(1..=MAX_GENERATION),
             closed: false,
             grow_failed: None,
             grow_failures: 0,

@@ -7,6 +7,7 @@
 //! The agent allocates the memory, and never reads or writes it. It only decides which part is where.
 
 use std::io;
+use std::ops::RangeInclusive;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
@@ -83,8 +84,8 @@ struct GpuAgent {
     tier: Mutex<GpuTier>,
     allocations: Vec<Allocation>,
     started: Instant,
-    /// The last event of the server that the tier has applied.
-    last_event: watch::Sender<u64>,
+    /// The events of the server that the tier has applied since the last gap. A lower number may be from a restarted server.
+    applied_events: watch::Sender<RangeInclusive<u64>>,
     /// The tier has changed since the last report.
     changed: Notify,
     last_client: AtomicU64,
@@ -146,7 +147,7 @@ async fn run(args: &ServeArgs) -> Result<()> {
             tier: Mutex::new(GpuTier::new(bytes, args.policy)),
             allocations,
             started: Instant::now(),
-            last_event: watch::Sender::new(0),
+            applied_events: watch::Sender::new(0..=0),
             changed: Notify::new(),
             last_client: AtomicU64::new(0),
         });
@@ -354,10 +355,10 @@ impl GpuAgent {
         }
     }
 
-    /// Waits until the tier has applied this event of the server. `false`: this takes too long.
+    /// Waits until the tier has applied this event of the server, unless it is 0. `false`: this takes too long.
     async fn wait_for(&self, sequence: u64) -> bool {
-        let mut last_event = self.last_event.subscribe();
-        let applied = last_event.wait_for(|last| *last >= sequence);
+        let mut events = self.applied_events.subscribe();
+        let applied = events.wait_for(|applied| sequence == 0 || applied.contains(&sequence));
         tokio::time::timeout(MAX_EVENT_WAIT, applied).await.is_ok()
     }
 
@@ -420,7 +421,8 @@ impl GpuAgent {
                     while let Some(Ok(batch)) = events.next_batch().await {
                         self.apply(&batch);
                         after_sequence = batch.sequence;
-                        self.last_event.send_replace(batch.sequence);
+                        let first = if batch.gap { batch.sequence } else { *self.applied_events.borrow().start() };
+                        self.applied_events.send_replace(first..=batch.sequence);
                     }
                     tracing::warn!("the server has ended its events: the tier gpu is not used until they continue");
                 }

@@ -123,7 +123,7 @@ impl Node {
             weights_age: &|handle| catalogue.weights_age(handle),
             update: has_others.then_some(&update as &dyn Fn() -> bool),
         };
-        let (blocks, background) = BlockStore::open(config.store(), clock, known)?;
+        let (blocks, background) = BlockStore::open(config.store(), consensus.member(), clock, known)?;
 
         let (config, names) = (Arc::new(config), Arc::clone(&catalogue));
         let clients = Clients::new(&config, instances, auth);

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use kvkeep_core::events::{Event, EventRing, EventsRead, MAX_EVENT_BYTES};
 use kvkeep_core::history::{History, HistoryEntry};
 use kvkeep_core::types::{EventKind, HistoryEvent};
-use kvkeep_core::{Digest, MissReason, PartMeta, Tier};
+use kvkeep_core::{Digest, DigestKey, MemberId, MissReason, PartMeta, Tier};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
@@ -116,12 +116,19 @@ struct Rings {
     spare: Vec<(Digest, HistoryEntry)>,
 }
 
+/// Returns the number after which the events of this start begin. A watcher that brings the number of another start or node must find
+/// a gap, and not continue with unrelated events.
+///
+/// A server never has a million events per second on average, so the time in microseconds keeps the numbers growing across restarts.
+/// Each node adds a random offset of its own, which leaves the sum below 2^53, where readers of JSON would round it.
+pub(super) fn first_sequence(secret: DigestKey, node: MemberId) -> u64 {
+    let offset = secret.domain([&b"first event"[..], &node.0.to_le_bytes()]).0 % (1 << 52);
+    offset + Clock::unix_ms() * 1000
+}
+
 impl BlockJournal {
-    /// `max_history` and `max_events` limit the number of entries.
-    pub fn new(max_history: usize, max_events: usize) -> Self {
-        // The first number follows from the time. A server never has a million events per second on average, so its last
-        // number is lower than the first one after a restart.
-        let begin = Clock::unix_ms() * 1000;
+    /// The first event gets the number `begin + 1`. `max_history` and `max_events` limit the number of entries.
+    pub fn new(begin: u64, max_history: usize, max_events: usize) -> Self {
         Self {
             rings: Mutex::new(Rings {
                 history: History::new(max_history),

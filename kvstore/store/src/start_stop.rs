@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-use kvkeep_core::Result;
+use kvkeep_core::{MemberId, Result};
 use kvkeep_tiers::nvme::NvmeStore;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -15,7 +15,7 @@ use super::config::StoreConfig;
 use super::dram_eviction::DramEvictor;
 use super::hidden_slots::HiddenSlots;
 use super::inventory::Inventory;
-use super::journal::BlockJournal;
+use super::journal::{BlockJournal, first_sequence};
 use super::leases::Leases;
 use super::maintenance::Maintenance;
 use super::nvme_eviction::NvmeEvictor;
@@ -48,6 +48,7 @@ impl BlockStore {
     /// `Config`, `Io`, and `Corrupt` if blocks would be lost; the error says what to restore.
     pub fn open(
         config: StoreConfig,
+        node: MemberId,
         clock: Arc<Clock>,
         catalogue: KnownNamespaces<'_>,
     ) -> Result<(Arc<Self>, Background)> {
@@ -55,7 +56,8 @@ impl BlockStore {
         let limits = &config.limits;
         let nvme_bytes = config.nvme.bytes;
         let views = catalogue.views;
-        let journal = BlockJournal::new(limits.max_history as usize, limits.max_events as usize);
+        let begin = first_sequence(catalogue.secret, node);
+        let journal = BlockJournal::new(begin, limits.max_history as usize, limits.max_events as usize);
         let storage = Storage::new(directory, arena, nvme, journal);
         let tasks = Tasks::default();
         let rates = Arc::default();

@@ -7,8 +7,8 @@ use kvkeep_core::catalogue::{NamespaceRecord, WeightsAge};
 use kvkeep_core::directory::Placed;
 use kvkeep_core::size::ByteSize;
 use kvkeep_core::{
-    ChunkSums, Digest, DigestKey, DirectoryLimits, Durability, GroupId, Instant, Key, KeyDomain, Lifetime, MissReason,
-    NvmePlace, PartId, PartMeta, PolicyKind, RankId, RequestInfo, Result, RetainedBy, SlotRef, Version,
+    ChunkSums, Digest, DigestKey, DirectoryLimits, Durability, GroupId, Instant, Key, KeyDomain, Lifetime, MemberId,
+    MissReason, NvmePlace, PartId, PartMeta, PolicyKind, RankId, RequestInfo, Result, RetainedBy, SlotRef, Version,
 };
 use kvkeep_store::clock::Clock;
 use kvkeep_store::config::{DramSection, NvmeSection, StoreConfig, StoreLimits};
@@ -70,7 +70,7 @@ pub fn open(dram: (&Path, u64), nvme: (&Path, u64)) -> Result<Arc<BlockStore>> {
         weights_age: &|_| WeightsAge::Current,
         update: None,
     };
-    let (store, background) = BlockStore::open(config, Arc::new(Clock::new(false)), known)?;
+    let (store, background) = BlockStore::open(config, MemberId::FIRST, Arc::new(Clock::new(false)), known)?;
     store.start(background);
     Ok(store)
 }

@@ -13,7 +13,7 @@ use fake_cuda::journal::{self, SubmittedCopy};
 use kvkeep_agent::device::CudaDevice;
 use kvkeep_client::proto::TierStats;
 use kvkeep_client::region::staging::StagedDevice;
-use kvkeep_client::{Call, Client, GetItem, GetResult, Namespace, Put, PutBlock, Region};
+use kvkeep_client::{Call, Client, GetItem, GetResult, Namespace, Put, PutBlock, Region, Watch};
 use kvkeep_core::{Durability, GroupId, RankId, Tier};
 use kvkeep_tests::gpu::{BYTES, CHUNK_BYTES, EngineMemory, Place, fake_driver};
 use kvkeep_tests::node::{binary, disk_folder};
@@ -151,6 +151,37 @@ async fn the_tier_is_empty_when_the_server_starts_again() {
     node.restart();
     let (client, ns) = connected(&node, &engine).await;
     wait_for_state(&client, |tier| tier.parts == 0).await;
+    wait_for_tier(&ns, &engine, &keys, Tier::Gpu).await;
+}
+
+/// The numbers of events follow the clock, so those of the restarted server are below the last one that the agent has applied.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_tier_is_not_used_before_it_follows_a_server_whose_clock_was_set_back() {
+    let mut node = Node::start(Options { limits: "max_watchers = 1\n".into(), ..Options::default() });
+    let agent = Agent::start(&node, "64MiB");
+    let engine = new_engine(1);
+    let keys = payload::prefix(1, 1);
+    let (_, ns) = connected(&node, &engine).await;
+    super::store(&ns, &keys, BYTES, Durability::Cached).await;
+    wait_for_tier(&ns, &engine, &keys, Tier::Gpu).await;
+
+    let process = Pid::from_child(&agent.0.0);
+    kill_process(process, Signal::STOP).unwrap();
+    node.kill();
+    let step = node.beside("step");
+    fs::write(&step, "-3600000").unwrap();
+    node.options_mut().environment = vec![("KVKEEP_CLOCK_STEP_MS".into(), step.display().to_string())];
+    node.restart();
+    let client = node.client().await;
+    let only_watcher = client.watch_events(&Watch::default(), &Call::default()).await.unwrap();
+    kill_process(process, Signal::CONT).unwrap();
+
+    let engine = new_engine(1);
+    let (_, ns) = connected(&node, &engine).await;
+    ns.remove(&keys, &Call::default()).await.unwrap();
+    assert!(!get(&ns, &engine, &keys).await[0].is_hit(), "the tier has served a removed block");
+    drop(only_watcher);
+    super::store(&ns, &keys, BYTES, Durability::Cached).await;
     wait_for_tier(&ns, &engine, &keys, Tier::Gpu).await;
 }
 

@@ -176,6 +176,8 @@ pub(super) struct Queue {
     generation: u16,
     index: usize,
     bound: usize,
+    /// The number of the first ticket. It is random, so that a ticket of a closed engine cancels no call of its successor.
+    first: u64,
     state: Mutex<QueueState>,
     completed: Condvar,
     event: OwnedFd,
@@ -193,7 +195,8 @@ impl Queue {
         let event = rustix::event::eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK).map_err(|e| {
             Error::config("the event descriptor of a queue cannot be created").caused_by(std::io::Error::from(e))
         })?;
-        Ok(Self { generation, index, bound, state: Mutex::default(), completed: Condvar::new(), event })
+        let first = rand::random_range(1..1 << (NUMBER_BITS - 1));
+        Ok(Self { generation, index, bound, first, state: Mutex::default(), completed: Condvar::new(), event })
     }
 
     /// Adds a call. Returns `None` if the queue is full. Completions count until they are polled, so that the queue
@@ -203,8 +206,9 @@ impl Queue {
         if state.in_flight.len() + state.completed.len() >= self.bound {
             return None;
         }
+        let pending =
+            PendingCall::new(Ticket::new(self.generation, self.index, self.first + state.submitted), request_id);
         state.submitted += 1;
-        let pending = PendingCall::new(Ticket::new(self.generation, self.index, state.submitted), request_id);
         state.in_flight.insert(pending.ticket, Arc::clone(&pending));
         Some(pending)
     }
@@ -262,7 +266,7 @@ impl Queue {
     pub(super) fn pending(&self, ticket: Ticket) -> Result<Option<Arc<PendingCall>>, ()> {
         let state = lock(&self.state);
         let number = ticket.0 % (1 << NUMBER_BITS);
-        if number == 0 || number > state.submitted {
+        if !(self.first..self.first + state.submitted).contains(&number) {
             return Err(());
         }
         Ok(state.in_flight.get(&ticket).cloned())

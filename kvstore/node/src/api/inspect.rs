@@ -270,16 +270,27 @@ impl InspectApi {
         v1::LabelLoads { tenant: self.catalogue.tenant_name(tenant), label, tokens, bytes }
     }
 
+    /// Reads the token of a page of blocks. It includes the epoch, because each start of each node orders the blocks differently.
+    fn cursor_of_page(&self, token: &[u8]) -> Result<u64> {
+        match token.as_chunks::<8>() {
+            ([], []) => Ok(0),
+            ([epoch, cursor], []) if u64::from_le_bytes(*epoch) == self.epoch => Ok(u64::from_le_bytes(*cursor)),
+            ([_, _], []) => {
+                let message =
+                    "the page token is from another node, or from before a restart: list again from the first page";
+                Err(Error::new(ErrorKind::Expired, message))
+            }
+            _ => Err(unknown_page()),
+        }
+    }
+
     /// Returns one page of the blocks of a namespace whose key starts with a prefix.
     pub async fn list(&self, call: &ApiCall, request: v1::ListRequest) -> Result<v1::ListReply> {
         let handle = convert::handle_from_proto(request.handle)?;
         self.blocks.namespace_of(call.caller, handle)?;
         let _turn = self.list_turns.acquire().await;
         let page = page_size(request.page_size, DEFAULT_PAGE, MAX_PAGE);
-        let mut cursor = match &request.page_token[..] {
-            [] => 0,
-            token => u64::from_le_bytes(token.try_into().map_err(|_| unknown_page())?),
-        };
+        let mut cursor = self.cursor_of_page(&request.page_token)?;
         let mut blocks = Vec::new();
         let mut looked = 0;
         loop {
@@ -296,7 +307,7 @@ impl InspectApi {
             let Some(next) = next else { return Ok(v1::ListReply { blocks, next_page_token: Bytes::new() }) };
             cursor = next;
             if blocks.len() >= page || looked >= MAX_LOOK || tokio::time::Instant::now() >= call.deadline {
-                let next_page_token = Bytes::copy_from_slice(&cursor.to_le_bytes());
+                let next_page_token = [self.epoch, cursor].map(u64::to_le_bytes).concat().into();
                 return Ok(v1::ListReply { blocks, next_page_token });
             }
             // If no block of the namespace is found, nothing else in this loop waits.

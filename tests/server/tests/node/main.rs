@@ -14,7 +14,7 @@
 //! - `compression` tests codecs, near blocks and folded blocks.
 //! - `planning` tests the recording of a trace, and the comparison with a plan that is made from it.
 //! - `bad_input` and `block_wire` test wrong requests, `clients_die` and `slow_clients` clients that fail, and `overload` too many.
-//! - `unreachable_server` tests what clients see if the server fails.
+//! - `unreachable_server` tests what clients see if the server fails, and `stale_ids` the ids that they remember from before.
 //! - `restart`, `damage`, `eio`, `failpoints`, `kill_loop` and `powercut` test failures of the server and its disk.
 //! - `smaller_tiers` tests starts with lower sizes than before, and `full_tiers` sessions in tiers without room.
 //! - `settings` tests flags, variables and files as people write them, and that their text stays text in the log.
@@ -73,6 +73,7 @@ mod slow_clients;
 mod small_parts;
 mod smaller_tiers;
 mod snapshot;
+mod stale_ids;
 mod statistics;
 mod tenants;
 mod traces;

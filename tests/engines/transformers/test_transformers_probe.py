@@ -191,6 +191,7 @@ def test_a_fork_while_another_thread_runs_the_probe(made):
 
 PRELOAD = """
 import sys, torch
+from kvkeep.connectors.transformers import PrefixStore
 from test_transformers_probe import *
 torch.set_num_threads(1)
 model = llama(hidden_size=512, intermediate_size=2048, num_hidden_layers=12)

@@ -212,9 +212,10 @@ pub enum CatalogueCommand {
 impl CatalogueCommand {
     /// Version of the list of commands that this program can apply. 1: with `SetQuota`. 2: with short digests and
     /// `near_row_values`. 3: with `SessionCommand::Replace`. 4: with idle sessions. 5: with an owner of the archive, its marks and
-    /// its objects of version 2. 6: with `RemoveSpareMember`, `RestoreMember` and `ReplaceMember`. 7: with implicit sessions. A node
-    /// that receives an unknown command stops to apply commands. So a new command is refused until all nodes have its version.
-    pub const VERSION: u32 = 7;
+    /// its objects of version 2. 6: with `RemoveSpareMember`, `RestoreMember` and `ReplaceMember`. 7: with implicit sessions. 8: with
+    /// edits and conditions. A node that receives an unknown command stops to apply commands. So a new command is refused until all
+    /// nodes have its version.
+    pub const VERSION: u32 = 8;
 }
 
 /// Result of a command.

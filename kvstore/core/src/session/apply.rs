@@ -4,17 +4,36 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::command::{ReplicaAck, SessionChange, SessionCommand, SessionCut, SessionOutcome, SessionRevision};
+use super::command::{ReplicaAck, SessionChange, SessionCommand, SessionCut, SessionOutcome};
 use super::implicit::IMPLICIT_ATTRIBUTE;
 use super::stored::{self, Piece};
 use super::table::{SessionTable, Write};
 use super::{
-    Declared, MAX_BLOCKS, MAX_MANIFESTS_BLOCKS, MAX_SESSIONS, MAX_TEXTS, Manifest, RUN_BLOCKS, Replica, Residence,
-    Session, SessionId, SessionName, TokenBlock,
+    Declared, GrownFrom, MAX_BLOCKS, MAX_MANIFESTS_BLOCKS, MAX_SESSIONS, MAX_TEXTS, Manifest, RUN_BLOCKS, Replica,
+    Residence, Session, SessionId, SessionName, SessionRevision, TokenBlock,
 };
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{Digest, TenantId, WeightsVersion};
 use crate::types::Durability;
+
+/// What an append adds to a session, and what it expects of it. [`SessionCommand::Append`] describes the fields.
+#[derive(Clone, Copy)]
+pub(super) struct NewEnd<'a> {
+    pub uid: u64,
+    pub weights_version: WeightsVersion,
+    pub from_block: u64,
+    pub digests: &'a [Digest],
+    pub texts: &'a [TokenBlock],
+    pub acks: &'a [ReplicaAck],
+}
+
+/// What an append that is not refused does.
+pub(super) enum AppendEffect {
+    Repeated,
+    StaleAcks,
+    /// The session gets the new end, and these replicas.
+    Grows(Vec<Replica>),
+}
 
 impl SessionTable {
     /// Applies the command of the log entry at `index`. `now_ms` is the time on the leaders' clock. Adds the changes to store to
@@ -49,7 +68,9 @@ impl SessionTable {
                 self.open(name, tenant, weights_version, uid, declared, from, now_ms, writes)
             }
             SessionCommand::Append { name, uid, weights_version, from_block, digests, text, acks } => {
-                self.append(&name, uid, weights_version, from_block, &digests, text, &acks, index, now_ms, writes)
+                let end =
+                    NewEnd { uid, weights_version, from_block, digests: &digests, texts: text.as_slice(), acks: &acks };
+                self.append(&name, end, index, now_ms, writes)
             }
             SessionCommand::Truncate { name, weights_version, cut } => {
                 self.truncate(&name, weights_version, cut, now_ms, writes)
@@ -105,6 +126,11 @@ impl SessionTable {
                 self.open_implicit(name, tenant, weights_version, uid, now_ms, writes)
             }
             SessionCommand::Evict(unused) => Ok(self.evict(&unused, writes)),
+            SessionCommand::If { name, revision, command } => {
+                self.known(&name)?.check_revision(&name.id, revision)?;
+                self.apply(*command, index, now_ms, writes)
+            }
+            SessionCommand::Edit(edit) => self.edit(*edit, index, now_ms, writes),
             SessionCommand::BeginGc { node } => {
                 let epoch = self.gc_epochs.entry(node).or_default();
                 *epoch += 1;
@@ -115,8 +141,8 @@ impl SessionTable {
         }
     }
 
-    fn known(&self, name: &SessionName) -> Result<&Session> {
-        self.all.get(name).map(|session| &**session).ok_or_else(|| unknown(&name.id))
+    pub(super) fn known(&self, name: &SessionName) -> Result<&Arc<Session>> {
+        self.all.get(name).ok_or_else(|| unknown(&name.id))
     }
 
     /// Changes a session, and stores its head and everything else that has changed.
@@ -140,7 +166,7 @@ impl SessionTable {
         let text = if s.tokens < tokens { s.token_blocks.len().saturating_sub(1) } else { token_blocks };
         store(name, s, run, text, writes);
         self.enter(name, session);
-        self.known(name)
+        self.known(name).map(|session| &**session)
     }
 
     #[expect(clippy::too_many_arguments, reason = "the fields of one command")]
@@ -207,6 +233,7 @@ impl SessionTable {
             manifest: Manifest::default(),
             replicas: Vec::new(),
             residence: Residence::default(),
+            grown_from: GrownFrom::default(),
         };
         if let Some((parent_id, cut)) = from {
             let parent = self.known(&SessionName { namespace: name.namespace, id: parent_id.clone() })?;
@@ -343,21 +370,31 @@ impl SessionTable {
         Ok(())
     }
 
-    #[expect(clippy::too_many_arguments, reason = "the fields of one command")]
     fn append(
         &mut self,
         name: &SessionName,
-        uid: u64,
-        weights_version: WeightsVersion,
-        from_block: u64,
-        digests: &[Digest],
-        text: Option<TokenBlock>,
-        acks: &[ReplicaAck],
+        end: NewEnd<'_>,
         index: u64,
         now_ms: u64,
         writes: &mut Vec<Write>,
     ) -> Result<SessionOutcome> {
         let s = self.known(name)?;
+        Ok(match self.check_append(name, s, end, index)? {
+            AppendEffect::Repeated => appended(s, true),
+            AppendEffect::StaleAcks => SessionOutcome::StaleAcks,
+            AppendEffect::Grows(replicas) => appended(self.grow(name, end, replicas, now_ms, writes)?, false),
+        })
+    }
+
+    /// Decides what an append in the log entry at `index` does to the session `s`.
+    pub(super) fn check_append(
+        &self,
+        name: &SessionName,
+        s: &Session,
+        end: NewEnd<'_>,
+        index: u64,
+    ) -> Result<AppendEffect> {
+        let NewEnd { uid, weights_version, from_block, digests, texts, acks } = end;
         if s.uid != uid {
             let message = "another client deleted the session and created it again during the append; nothing was appended, try again";
             return Err(Error::new(ErrorKind::Throttled, message).with("session", &name.id));
@@ -367,14 +404,13 @@ impl SessionTable {
         }
         s.check_has_blocks(&name.id)?;
         let end = from_block.saturating_add(digests.len() as u64);
-        if s.has(from_block, digests, text.as_ref()) {
-            return Ok(appended(s, true));
+        if s.has(from_block, digests, texts) {
+            return Ok(AppendEffect::Repeated);
         }
         if !s.open {
-            return Err(Error::new(ErrorKind::Conflict, "the session is closed; open it again to append")
-                .with("session", &name.id));
+            return Err(Error::new(ErrorKind::Conflict, CLOSED).with("session", &name.id));
         }
-        let token = text.as_ref().map_or(s.tokens, |t| t.first);
+        let token = texts.first().map_or(s.tokens, |t| t.first);
         if from_block != s.blocks() || token != s.tokens {
             return Err(Error::new(ErrorKind::Conflict, "the session does not have the expected length")
                 .with("blocks", s.blocks())
@@ -382,7 +418,7 @@ impl SessionTable {
                 .with("tokens", s.tokens)
                 .with("from_token", token));
         }
-        if end > MAX_BLOCKS || s.token_blocks.len() + usize::from(text.is_some()) > MAX_TEXTS {
+        if end > MAX_BLOCKS || s.token_blocks.len() + texts.len() > MAX_TEXTS {
             return Err(Error::new(
                 ErrorKind::TooLarge,
                 "the session would have too many blocks or appends with token ids; open another one",
@@ -391,24 +427,33 @@ impl SessionTable {
             .with("max_appends_with_tokens", MAX_TEXTS));
         }
         self.room(digests.len() as u64)?;
-        let mut replicas = s.replicas.clone();
-        if text.is_some() || s.durability == Durability::Durable && !digests.is_empty() {
-            let acknowledged = s.acknowledged(&self.valid(acks), index);
-            let Some(acknowledged) = acknowledged else { return Ok(SessionOutcome::StaleAcks) };
-            replicas = acknowledged;
+        if !texts.is_empty() || s.durability == Durability::Durable && !digests.is_empty() {
+            return Ok(s.acknowledged(&self.valid(acks), index).map_or(AppendEffect::StaleAcks, AppendEffect::Grows));
         }
-        let s = self.change(name, now_ms, writes, |s| {
-            s.manifest.push(digests);
-            s.tokens += text.map_or(0, |text| u64::from(text.count));
-            s.token_blocks.extend(text);
+        Ok(AppendEffect::Grows(s.replicas.clone()))
+    }
+
+    /// Adds an end that [`Self::check_append`] has accepted.
+    pub(super) fn grow(
+        &mut self,
+        name: &SessionName,
+        end: NewEnd<'_>,
+        replicas: Vec<Replica>,
+        now_ms: u64,
+        writes: &mut Vec<Write>,
+    ) -> Result<&Session> {
+        self.change(name, now_ms, writes, |s| {
+            s.grown_from.0 = s.grown_from.0.or(Some(s.revision()));
+            s.manifest.push(end.digests);
+            s.tokens += end.texts.iter().map(|text| u64::from(text.count)).sum::<u64>();
+            s.token_blocks.extend(end.texts);
             s.appends += 1;
             s.finished = false;
             s.replicas = replicas;
-        })?;
-        Ok(appended(s, false))
+        })
     }
 
-    fn truncate(
+    pub(super) fn truncate(
         &mut self,
         name: &SessionName,
         weights_version: WeightsVersion,
@@ -416,26 +461,8 @@ impl SessionTable {
         now_ms: u64,
         writes: &mut Vec<Write>,
     ) -> Result<SessionOutcome> {
-        let s = self.known(name)?;
-        let blocks = cut.blocks.unwrap_or(s.blocks());
-        if s.weights_version != weights_version && blocks > 0 {
-            return Err(stale(s, weights_version));
-        }
-        if blocks > s.blocks() {
-            return Err(Error::new(ErrorKind::InvalidArgument, "the session has fewer blocks")
-                .with("blocks", s.blocks())
-                .with("asked", blocks));
-        }
-        if blocks > 0 {
-            s.check_has_blocks(&name.id)?;
-        }
-        self.change(name, now_ms, writes, |s| {
-            (s.durability, s.residence.blocks_left) = (s.declared_durability(), false);
-            s.weights_version = weights_version;
-            s.manifest.truncate(blocks);
-            s.tokens = s.tokens.min(cut.tokens);
-            s.token_blocks = kept_token_blocks(&s.token_blocks, s.tokens);
-        })?;
+        let shortened = self.known(name)?.shortened(&name.id, weights_version, cut)?;
+        self.change(name, now_ms, writes, |s| *s = shortened)?;
         Ok(SessionOutcome::Changed)
     }
 
@@ -483,8 +510,7 @@ impl SessionTable {
 }
 
 fn appended(s: &Session, repeated: bool) -> SessionOutcome {
-    let copies = s.complete_replicas().count() as u8; // at most `MAX_REPLICAS`
-    SessionOutcome::Appended { blocks: s.blocks(), tokens: s.tokens, repeated, copies }
+    SessionOutcome::Appended { blocks: s.blocks(), tokens: s.tokens, repeated, copies: s.copies() }
 }
 
 impl Session {
@@ -493,7 +519,52 @@ impl Session {
         let Self { tenant, weights_version, durability, pinned, tokens, token_blocks, manifest, replicas, .. } =
             self.clone();
         let residence = Residence::default();
-        Self { tenant, weights_version, durability, pinned, tokens, token_blocks, manifest, replicas, residence, ..new }
+        let grown_from = GrownFrom::default();
+        Self {
+            tenant,
+            weights_version,
+            durability,
+            pinned,
+            tokens,
+            token_blocks,
+            manifest,
+            replicas,
+            residence,
+            grown_from,
+            ..new
+        }
+    }
+
+    /// Returns the session as a truncation by a client with these weights leaves it.
+    ///
+    /// # Errors
+    /// `StaleWeights`, `InvalidArgument`, and as [`Self::check_has_blocks`].
+    pub fn shortened(&self, id: &SessionId, weights_version: WeightsVersion, cut: SessionCut) -> Result<Self> {
+        let blocks = cut.blocks.unwrap_or(self.blocks());
+        if self.weights_version != weights_version && blocks > 0 {
+            return Err(stale(self, weights_version));
+        }
+        if blocks > self.blocks() {
+            return Err(Error::new(ErrorKind::InvalidArgument, "the session has fewer blocks")
+                .with("blocks", self.blocks())
+                .with("asked", blocks));
+        }
+        if blocks > 0 {
+            self.check_has_blocks(id)?;
+        }
+        let mut s = self.clone();
+        (s.durability, s.residence.blocks_left) = (s.declared_durability(), false);
+        s.weights_version = weights_version;
+        s.manifest.truncate(blocks);
+        s.tokens = s.tokens.min(cut.tokens);
+        s.token_blocks = kept_token_blocks(&s.token_blocks, s.tokens);
+        s.grown_from = GrownFrom::default();
+        Ok(s)
+    }
+
+    /// Number of nodes that have all its durable blocks.
+    pub(super) fn copies(&self) -> u8 {
+        self.complete_replicas().count() as u8 // at most `MAX_REPLICAS`
     }
 
     fn declare(&mut self, declared: &Declared) {
@@ -509,14 +580,14 @@ impl Session {
     }
 
     /// Whether exactly this append was already made.
-    fn has(&self, from: u64, digests: &[Digest], text: Option<&TokenBlock>) -> bool {
+    fn has(&self, from: u64, digests: &[Digest], texts: &[TokenBlock]) -> bool {
         let text_is_there = || {
-            text.is_none_or(|t| {
+            texts.iter().all(|t| {
                 let at = self.token_blocks.partition_point(|have| have.first < t.first);
                 self.token_blocks.get(at).is_some_and(|have| have == t)
             })
         };
-        (!digests.is_empty() || text.is_some()) && text_is_there() && self.names(from, digests)
+        (!digests.is_empty() || !texts.is_empty()) && text_is_there() && self.names(from, digests)
     }
 
     /// Whether the session already has exactly these blocks from index `from` on.
@@ -551,6 +622,13 @@ fn delete_pieces(
 ) {
     let pieces = runs.map(|n| Piece::Run(n as u32)).chain(token_blocks.map(|n| Piece::TokenBlock(n as u32)));
     writes.extend(pieces.map(|piece| Write::Delete(stored::key(name, uid, piece))));
+}
+
+const CLOSED: &str = "the session is closed; open it again to append";
+
+/// Returns whether an append was refused because its session is closed.
+pub fn is_closed(error: &Error) -> bool {
+    error.message() == CLOSED
 }
 
 fn unknown(id: &SessionId) -> Error {

@@ -1,9 +1,11 @@
 //! The changes of sessions, and their results.
 
+use std::sync::Arc;
+
 use serde::{Deserialize, Serialize};
 
 use super::implicit::UnusedSession;
-use super::{Declared, Residence, Session, SessionId, SessionName, TokenBlock};
+use super::{Declared, Residence, Session, SessionEdit, SessionId, SessionName, SessionRevision, TokenBlock};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{Digest, MemberId, TenantId, WeightsVersion};
 use crate::types::Tier;
@@ -178,6 +180,17 @@ pub enum SessionCommand {
     },
     /// Deletes those of these sessions that are still implicit, and have not been used since they were chosen.
     Evict(Vec<UnusedSession>),
+    /// Applies a command only if a session has this revision. This command and the next one need version 8.
+    If {
+        /// The session.
+        name: SessionName,
+        /// The state on which the proposer has decided.
+        revision: SessionRevision,
+        /// The command.
+        command: Box<Self>,
+    },
+    /// Forks a session, removes its end and appends to it, all or nothing.
+    Edit(Box<SessionEdit>),
 }
 
 /// A session in [`SessionCommand::Leave`].
@@ -207,25 +220,6 @@ pub enum Observation {
         /// That of the session at the time when the branches were looked up.
         returned_ms: u64,
     },
-}
-
-/// Identifies one state of a session. Changes of its replicas do not count.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "`Session` describes the fields")]
-pub struct SessionRevision {
-    pub uid: u64,
-    pub changed_ms: u64,
-    pub appends: u64,
-    pub blocks: u64,
-    pub tokens: u64,
-}
-
-impl Session {
-    /// Returns the revision of the current state.
-    pub fn revision(&self) -> SessionRevision {
-        let Self { uid, changed_ms, appends, tokens, .. } = *self;
-        SessionRevision { uid, changed_ms, appends, blocks: self.blocks(), tokens }
-    }
 }
 
 /// The acknowledgement of a node that it has blocks durably. It is valid until the node begins its next garbage collection.
@@ -288,7 +282,16 @@ pub enum SessionOutcome {
         /// Number of nodes that have all durable blocks of the session.
         copies: u8,
     },
-    /// The other reply to [`SessionCommand::Append`]: nothing was changed, because every node that acknowledged the blocks has
+    /// The reply to [`SessionCommand::Edit`].
+    Edited {
+        /// The session afterwards.
+        session: Arc<Session>,
+        /// Whether the same append was made before.
+        repeated: bool,
+        /// Number of nodes that have all durable blocks of the session.
+        copies: u8,
+    },
+    /// The other reply to both: nothing was changed, because every node that acknowledged the blocks has
     /// begun another garbage collection since. The proposer asks for new acknowledgements and proposes it again.
     StaleAcks,
     /// The reply to [`SessionCommand::Truncate`], [`SessionCommand::Set`], [`SessionCommand::Rename`],
@@ -314,6 +317,23 @@ impl SessionCommand {
     #[must_use]
     pub fn entering_since(self, since: u64) -> Self {
         if since == 0 { self } else { Self::Enter { since, command: Box::new(self), residence: None } }
+    }
+
+    /// Makes the command depend on the revision of a session, if there is one.
+    #[must_use]
+    pub fn if_revision(self, name: &SessionName, revision: Option<SessionRevision>) -> Self {
+        match revision {
+            Some(revision) => Self::If { name: name.clone(), revision, command: Box::new(self) },
+            None => self,
+        }
+    }
+
+    /// Returns the command without its condition.
+    pub fn without_condition(&self) -> &Self {
+        match self {
+            Self::If { command, .. } => command,
+            _ => self,
+        }
     }
 
     /// Returns the name of the session that an [`Self::Open`] or a [`Self::Rename`] can create.

@@ -8,6 +8,8 @@
 //!  ├ stored.rs    the format of the stored keys and values
 //!  ├ table.rs     SessionTable: the state
 //!  ├ apply.rs     applies commands to the state
+//!  ├ edit.rs      a fork, a truncation and an append in one command
+//!  ├ revision.rs  names a state, so that a later step can depend on it
 //!  ├ implicit.rs  sessions that nobody asked to keep, and their eviction
 //!  └ departures.rs  idle sessions leave for the archive, and return (with `residence` and `departure_log`)
 //! ```
@@ -23,6 +25,9 @@ mod departure_log;
 #[cfg(test)]
 mod departure_tests;
 mod departures;
+mod edit;
+#[cfg(test)]
+mod edit_tests;
 pub mod implicit;
 #[cfg(test)]
 mod implicit_tests;
@@ -32,6 +37,7 @@ pub mod release_0_1;
 mod replica_tests;
 pub mod replicas;
 mod residence;
+mod revision;
 mod stored;
 pub mod table;
 #[cfg(test)]
@@ -47,12 +53,13 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{Digest, Handle, NamespaceId, TenantId, WeightsVersion};
 use crate::types::{Durability, Tier};
 
-pub use command::{
-    LeavingSession, Observation, ReplicaAck, SessionChange, SessionCommand, SessionCut, SessionOutcome, SessionRevision,
-};
+pub use apply::is_closed;
+pub use command::{LeavingSession, Observation, ReplicaAck, SessionChange, SessionCommand, SessionCut, SessionOutcome};
+pub use edit::{EDIT_VERSION, MAX_EDIT_BLOCKS, SessionEdit};
 pub use manifest::{CheckedRuns, Manifest, RUN_BLOCKS, SeenRuns};
 pub use replicas::{MAX_REPLICAS, Replica};
 pub use residence::{Residence, needs_archived_blocks};
+pub use revision::{EXPECTED_REVISION, GrownFrom, SessionRevision, has_other_revision};
 pub use table::{SessionTable, Write};
 
 /// Maximum length of a session id, in bytes.
@@ -234,6 +241,9 @@ pub struct Session {
     /// Its relation to the archive.
     #[serde(skip)]
     pub residence: Residence,
+    /// The state since which it has only grown.
+    #[serde(skip)]
+    pub grown_from: GrownFrom,
 }
 
 impl Session {

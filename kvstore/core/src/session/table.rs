@@ -39,6 +39,7 @@ pub struct SessionTable {
     pub(crate) gc_epochs: BTreeMap<MemberId, u64>,
     pub(super) departures: DepartureLog,
     pub(super) implicit: ImplicitUsage,
+    pub(super) has_edits: bool,
     /// The session that is being loaded. Its head was read, its lists follow.
     loading: Option<(SessionName, Session, Lengths)>,
 }
@@ -124,6 +125,10 @@ impl SessionTable {
     pub fn load(&mut self, key: &[u8], value: &[u8]) -> Result<()> {
         if key == stored::GC_KEY {
             self.gc_epochs = stored::decode(value)?;
+            return Ok(());
+        }
+        if key == stored::HAS_EDITS_KEY {
+            self.has_edits = stored::decode(value)?;
             return Ok(());
         }
         if self.departures.load(key, value)? {

@@ -19,7 +19,7 @@ fn digest(n: u64) -> Digest {
 }
 
 /// The acknowledgement of a node that is in its first garbage collection epoch.
-const ACK: ReplicaAck = ReplicaAck { node: MemberId(1), gc_epoch: 1 };
+pub(super) const ACK: ReplicaAck = ReplicaAck { node: MemberId(1), gc_epoch: 1 };
 
 /// The state machine, and the values that it has stored.
 pub(super) struct Machine {
@@ -63,7 +63,7 @@ impl Machine {
         back
     }
 
-    fn open(&mut self, n: u8) -> Result<SessionOutcome> {
+    pub fn open(&mut self, n: u8) -> Result<SessionOutcome> {
         self.apply(SessionCommand::Open {
             name: name(n),
             tenant: TenantId(0),

@@ -16,6 +16,8 @@ use super::Cluster;
 
 /// Longest time in which a replica must store the blocks of an append. After it, the node goes on, but the append does not wait.
 const REPLICATE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum number of parts that a replica must store within that time.
+const MAX_REPLICATED_PARTS: usize = 4096;
 /// Size of a part in a message: its digest, group and rank.
 const PART_BYTES: usize = 20;
 
@@ -58,9 +60,23 @@ impl Cluster {
         parts: &[PartList],
         patience: Patience,
     ) -> Result<u64, NotStored> {
-        let parts = parts.iter().map(parts_to_proto).collect();
-        let request = v1::ReplicateRequest { parts, source: self.member().0, session: None };
-        Ok(self.ask_replica(node, tenant, request, patience).await?.gc_epoch)
+        let is_small = parts.iter().map(|list| list.ids.len()).sum::<usize>() <= MAX_REPLICATED_PARTS;
+        let mut requests: Vec<Vec<_>> = Vec::new();
+        if is_small {
+            requests.push(parts.iter().map(parts_to_proto).collect());
+        }
+        for PartList { handle, ids } in parts.iter().filter(|_| !is_small) {
+            for ids in ids.chunks(MAX_REPLICATED_PARTS) {
+                requests.push(vec![parts_to_proto(&PartList { handle: *handle, ids: ids.to_vec() })]);
+            }
+        }
+        // A collection after the first request can have removed its parts, so the oldest epoch counts.
+        let mut gc_epoch = u64::MAX;
+        for parts in requests {
+            let request = v1::ReplicateRequest { parts, source: self.member().0, session: None };
+            gc_epoch = gc_epoch.min(self.ask_replica(node, tenant, request, patience).await?.gc_epoch);
+        }
+        Ok(gc_epoch)
     }
 
     /// Lets another node become a complete replica of a session. `false`: it does not know this request.

@@ -23,34 +23,40 @@
 //! ```
 //!
 //! A caller that has the whole conversation uses [`Sessions::save`] instead, which also handles one that diverges from the session.
+//! Each call takes effect at one moment. To tie several calls to one state of a session, use [`Sessions::at`].
 //!
 //! If the server is unreachable, these calls fail, whatever [`crate::OnUnreachable`] is configured. An engine then
 //! continues without the session.
 
+mod append;
+mod at_revision;
 mod info;
 mod restore;
 mod save;
+mod save_in_steps;
 mod walk;
 
 use bytes::Bytes;
 use kvkeep_core::Tier;
 use kvkeep_proto::v1;
 use kvkeep_wire::session_kind::{PERSISTENT_ATTRIBUTE, PERSISTENT_FEATURE};
-use kvkeep_wire::sessions::{append_in_steps, block_from_proto};
+use kvkeep_wire::sessions::{REVISIONS_FEATURE, block_from_proto, revision_from_proto, revision_to_proto};
 
 use crate::call::Call;
 use crate::convert;
 use crate::error::Result;
 use crate::namespace::Namespace;
-use crate::transport::ControlRequest;
+use crate::transport::{ControlRequest, Safety};
 use info::session_of;
 
+pub use at_revision::SessionAt;
 pub use info::{ListSessions, ManifestPage, OpenSession, SessionPage, Tokens};
 pub use restore::{MissingRun, Progress, Restore, Restored, Restoring};
 pub use save::SaveOptions;
 pub use walk::ManifestWalk;
 
 pub use crate::convert::{SessionHint, SessionState};
+pub use kvkeep_core::session::SessionRevision;
 pub use kvkeep_proto::v1::ContentPart;
 pub use kvkeep_wire::session_kind::SessionKind;
 pub use kvkeep_wire::sessions::{
@@ -90,6 +96,10 @@ impl Sessions {
 
     async fn ask<Req: ControlRequest>(&self, call: &Call, make: impl Fn(v1::CallContext) -> Req) -> Result<Req::Reply> {
         self.ns.client.shared.unary(call, make).await
+    }
+
+    fn has_revisions(&self) -> bool {
+        self.ns.client.hello().features.iter().any(|feature| feature == REVISIONS_FEATURE)
     }
 
     /// Opens a session, and creates it if it is new. Returns it and whether it was created. Reopens a closed session.
@@ -146,18 +156,6 @@ impl Sessions {
         Ok((session_of(reply.session)?, reply.created))
     }
 
-    /// Appends blocks and token ids to a session. Returns when the blocks have the durability of the session. Fails
-    /// with `conflict` if the session does not have the expected length.
-    ///
-    /// A large append is split into several calls, with the token ids first. After an error, repeat the same append: it
-    /// continues where the first one stopped.
-    pub async fn append(&self, id: &str, append: &Append, call: &Call) -> Result<Appended> {
-        let send = |step: v1::AppendSessionRequest| {
-            self.ask(call, move |ctx| v1::AppendSessionRequest { ctx: Some(ctx), name: self.name(id), ..step.clone() })
-        };
-        append_in_steps(append, self.ns.batch(), send).await
-    }
-
     /// Returns a session. Fails with `unknown_session` if it does not exist.
     pub async fn get(&self, id: &str, call: &Call) -> Result<SessionInfo> {
         let reply = self.ask(call, |ctx| v1::GetSessionRequest { ctx: Some(ctx), name: self.name(id) }).await?;
@@ -204,40 +202,85 @@ impl Sessions {
     /// Returns at most `count` blocks of a session from `first` on. With `count` 0, the server chooses the number.
     /// [`Self::walk_manifest`] returns all.
     pub async fn manifest(&self, id: &str, first: u64, count: u32, call: &Call) -> Result<ManifestPage> {
-        self.manifest_page(id, first, count, false, call).await
+        Ok(self.manifest_page(id, (first, count), false, None, call).await?.0)
     }
 
     /// As [`Self::manifest`], after the server has copied these blocks from other nodes, so that it knows their keys. A server without the
     /// feature `backup` copies nothing.
     pub async fn fetch_manifest(&self, id: &str, first: u64, count: u32, call: &Call) -> Result<ManifestPage> {
-        self.manifest_page(id, first, count, true, call).await
+        Ok(self.manifest_page(id, (first, count), true, None, call).await?.0)
     }
 
-    async fn manifest_page(&self, id: &str, first: u64, count: u32, fetch: bool, call: &Call) -> Result<ManifestPage> {
-        let request =
-            |ctx| v1::ManifestRequest { ctx: Some(ctx), name: self.name(id), first_block: first, count, fetch };
+    /// Fails with `conflict` unless the session has only grown `since` that revision. Also returns the revision, if the server has any.
+    async fn manifest_page(
+        &self,
+        id: &str,
+        (first_block, count): (u64, u32),
+        fetch: bool,
+        since: Option<SessionRevision>,
+        call: &Call,
+    ) -> Result<(ManifestPage, Option<SessionRevision>)> {
+        let request = |ctx| v1::ManifestRequest {
+            ctx: Some(ctx),
+            name: self.name(id),
+            first_block,
+            count,
+            fetch,
+            since_revision: revision_to_proto(since),
+        };
         let reply = self.ask(call, request).await?;
         let blocks = reply.blocks.into_iter().map(block_from_proto).collect::<Result<_, _>>()?;
-        Ok(ManifestPage { blocks, total: reply.total })
+        Ok((ManifestPage { blocks, total: reply.total }, revision_from_proto(&reply.revision)?))
     }
 
     /// Returns at most `count` token ids from `first` on, and the content that starts within them. With `count` 0, the
     /// server chooses the number. [`Self::tokens_all`] returns all.
     pub async fn tokens(&self, id: &str, first: u64, count: u32, call: &Call) -> Result<Tokens> {
-        let request = |ctx| v1::TokensRequest { ctx: Some(ctx), name: self.name(id), first_token: first, count };
+        Ok(self.tokens_page(id, (first, count), None, call).await?.0)
+    }
+
+    /// As [`Self::manifest_page`], for token ids.
+    async fn tokens_page(
+        &self,
+        id: &str,
+        (first_token, count): (u64, u32),
+        since: Option<SessionRevision>,
+        call: &Call,
+    ) -> Result<(Tokens, Option<SessionRevision>)> {
+        let request = |ctx| v1::TokensRequest {
+            ctx: Some(ctx),
+            name: self.name(id),
+            first_token,
+            count,
+            since_revision: revision_to_proto(since),
+        };
         let reply = self.ask(call, request).await?;
-        Ok(Tokens { ids: reply.token_ids, content: reply.content, damaged: reply.damaged, total: reply.total })
+        let tokens =
+            Tokens { ids: reply.token_ids, content: reply.content, damaged: reply.damaged, total: reply.total };
+        Ok((tokens, revision_from_proto(&reply.revision)?))
     }
 
     /// Creates the session `to` with the first `at_block` blocks of `id`, or with all if it is `None`. Returns the
     /// session and whether it was created.
     pub async fn fork(&self, id: &str, to: &str, at_block: Option<u64>, call: &Call) -> Result<(SessionInfo, bool)> {
+        self.fork_if(id, to, at_block, None, call).await
+    }
+
+    async fn fork_if(
+        &self,
+        id: &str,
+        to: &str,
+        at_block: Option<u64>,
+        revision: Option<SessionRevision>,
+        call: &Call,
+    ) -> Result<(SessionInfo, bool)> {
         let request = |ctx| v1::ForkSessionRequest {
             ctx: Some(ctx),
             from: self.name(id),
             session_id: to.to_owned(),
             at_block: at_block.unwrap_or(0),
             whole: at_block.is_none(),
+            if_revision: revision_to_proto(revision),
         };
         let reply = self.ask(call, request).await?;
         Ok((session_of(reply.session)?, reply.created))
@@ -249,7 +292,24 @@ impl Sessions {
     /// This call is not repeated if the server may have executed it, because another client may have appended in the
     /// meantime.
     pub async fn truncate(&self, id: &str, blocks: u64, keep_tokens: bool, call: &Call) -> Result<SessionInfo> {
-        let request = |ctx| v1::TruncateSessionRequest { ctx: Some(ctx), name: self.name(id), blocks, keep_tokens };
+        self.truncate_if(id, blocks, keep_tokens, None, call).await
+    }
+
+    async fn truncate_if(
+        &self,
+        id: &str,
+        blocks: u64,
+        keep_tokens: bool,
+        revision: Option<SessionRevision>,
+        call: &Call,
+    ) -> Result<SessionInfo> {
+        let request = |ctx| v1::TruncateSessionRequest {
+            ctx: Some(ctx),
+            name: self.name(id),
+            blocks,
+            keep_tokens,
+            if_revision: revision_to_proto(revision),
+        };
         let reply = self.ask(call, request).await?;
         session_of(reply.session)
     }
@@ -285,10 +345,12 @@ impl Sessions {
         session_of(reply.session)
     }
 
-    /// Deletes a session, its branches, and the data that only they use. Returns whether it existed. If the call was repeated,
-    /// this can be `false` although the first attempt deleted it.
+    /// Deletes a session, its branches, and the data that only they use. Returns whether it existed.
+    ///
+    /// This call is not repeated if the server may have executed it, because another client may have created the session again.
     pub async fn delete(&self, id: &str, call: &Call) -> Result<bool> {
-        self.delete_as(id, v1::DeleteSessionRequest::default(), call).await
+        let request = |ctx| v1::DeleteSessionRequest { ctx: Some(ctx), name: self.name(id), ..Default::default() };
+        Ok(self.ns.client.shared.unary_as(Safety::Once, call, request).await?.deleted)
     }
 
     /// As [`Self::delete`], even if the archive could repair the session. It also deletes the sessions with this id in those namespaces of
@@ -305,7 +367,7 @@ impl Sessions {
     }
 
     async fn delete_as(&self, id: &str, how: v1::DeleteSessionRequest, call: &Call) -> Result<bool> {
-        let request = |ctx| v1::DeleteSessionRequest { ctx: Some(ctx), name: self.name(id), ..how };
+        let request = |ctx| v1::DeleteSessionRequest { ctx: Some(ctx), name: self.name(id), ..how.clone() };
         Ok(self.ask(call, request).await?.deleted)
     }
 }

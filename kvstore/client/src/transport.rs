@@ -208,12 +208,22 @@ impl ClientInner {
         call: &Call,
         make: impl Fn(v1::CallContext) -> Req,
     ) -> Result<Req::Reply> {
+        self.unary_as(Req::SAFETY, call, make).await
+    }
+
+    /// As [`Self::unary`], for a request whose fields decide whether it can be repeated.
+    pub(crate) async fn unary_as<Req: ControlRequest>(
+        &self,
+        safety: Safety,
+        call: &Call,
+        make: impl Fn(v1::CallContext) -> Req,
+    ) -> Result<Req::Reply> {
         let send = |channel, left| {
             let mut request = tonic::Request::new(make(call.to_proto(left)));
             request.set_timeout(left);
             Req::send(channel, request)
         };
-        self.grpc(Req::METHOD, Req::SAFETY, call, send).await
+        self.grpc(Req::METHOD, safety, call, send).await
     }
 
     /// Makes a gRPC call and retries it if that can help. `send` gets a channel and the remaining time. If the answer
@@ -311,8 +321,14 @@ impl Tries<'_> {
             // An engine must not wait several times for an unreachable server in one call.
             return Err(error);
         }
-        if !error.is_retryable() || (safety == Safety::Once && error.may_have_run()) || self.made >= budget.max_attempts
-        {
+        let is_unsafe = match safety {
+            Safety::Repeatable => false,
+            Safety::Once => error.may_have_run(),
+            Safety::OnceIfAvailable => {
+                error.may_have_run() || error.kind() == ErrorKind::Refused(kvkeep_core::ErrorKind::Unavailable)
+            }
+        };
+        if !error.is_retryable() || is_unsafe || self.made >= budget.max_attempts {
             return Err(error);
         }
         let pause = budget.pause(self.made).max(error.retry_after().unwrap_or_default());

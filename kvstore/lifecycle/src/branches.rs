@@ -31,6 +31,12 @@ pub fn ids(table: &SessionTable, session: &SessionName) -> Vec<SessionId> {
     all.into_iter().collect()
 }
 
+/// Returns whether a session was created again after its deletion, and this branch belongs to the new one.
+pub fn is_of_successor(table: &SessionTable, deleted: &SessionName, branch: &SessionId) -> bool {
+    let branch = table.get(&SessionName { namespace: deleted.namespace, id: branch.clone() });
+    table.get(deleted).zip(branch).is_some_and(|(successor, branch)| branch.created_ms > successor.created_ms)
+}
+
 /// Returns the session whose branches have ids with this prefix, as far as the prefix or the table shows it.
 pub fn session_with_prefix(table: &SessionTable, namespace: NamespaceId, prefix: &str) -> Option<SessionName> {
     let beginning = branch_ids::beginning_in(prefix)?;

@@ -77,24 +77,47 @@ impl Deletions {
     pub async fn delete(&self, place: &SessionPlace, deadline: Instant) -> Result<bool> {
         self.listing_cache.wait_for_listing().await;
         let own = self.find(place.clone()).await?;
-        let had_branches = self.delete_branches(place, own.session.as_ref().err(), deadline).await?;
-        let existed = self.erase(own, deadline).await?;
+        let ids = self.branches_of(place, own.session.as_ref().err());
+        let had_branches = self.delete_branches(place, ids, deadline).await?;
+        let existed = self.erase(own, None, deadline).await?;
         if existed {
             // A client may have made another branch in the meantime.
-            self.delete_branches(place, None, deadline).await?;
+            self.delete_branches(place, self.branches_left(place), deadline).await?;
         }
         Ok(existed || had_branches)
+    }
+
+    /// Deletes a session if it is in the cluster and has this revision, and then its branches.
+    pub async fn delete_at(&self, place: &SessionPlace, revision: SessionRevision, deadline: Instant) -> Result<()> {
+        self.listing_cache.wait_for_listing().await;
+        let own = self.find(place.clone()).await?;
+        let Ok(session) = &own.session else {
+            return Err(
+                Error::new(ErrorKind::UnknownSession, "the session does not exist").with("session", &place.name.id)
+            );
+        };
+        session.check_revision(&place.name.id, revision)?;
+        let mut ids = self.branches_of(place, None);
+        self.erase(own, Some(revision), deadline).await?;
+        ids.extend(self.branches_left(place));
+        self.delete_branches(place, ids, deadline).await.map(drop)
+    }
+
+    /// Returns the branches of a session that has ended.
+    fn branches_left(&self, place: &SessionPlace) -> BTreeSet<SessionId> {
+        let mut ids = self.branches_of(place, None);
+        ids.retain(|id| !branches::is_of_successor(&self.ports.log.table(), &place.name, id));
+        ids
     }
 
     /// A branch goes before the session through which it was found, so a repeated call finds what a crash has left.
     async fn delete_branches(
         &self,
         place: &SessionPlace,
-        folder: Option<&SessionFolder>,
+        mut ids: BTreeSet<SessionId>,
         deadline: Instant,
     ) -> Result<bool> {
         let mut all = Vec::new();
-        let mut ids = self.branches_of(place, folder);
         let mut any = false;
         while let Some(id) = ids.pop_first() {
             let found = self.find(place.sibling(id)).await?;
@@ -102,7 +125,7 @@ impl Deletions {
             all.push(found);
         }
         for branch in all.into_iter().rev() {
-            any |= self.erase(branch, deadline).await?;
+            any |= self.erase(branch, None, deadline).await?;
         }
         Ok(any)
     }
@@ -116,7 +139,12 @@ impl Deletions {
     }
 
     /// Deletes one session, and returns whether it existed.
-    async fn erase(&self, mut found: FoundSession, deadline: Instant) -> Result<bool> {
+    async fn erase(
+        &self,
+        mut found: FoundSession,
+        revision: Option<SessionRevision>,
+        deadline: Instant,
+    ) -> Result<bool> {
         let Self { ports, ownership, .. } = self;
         for _ in 0..MAX_LOOKUPS {
             let FoundSession { place, since, session } = &found;
@@ -124,9 +152,8 @@ impl Deletions {
             let uids: BTreeSet<_> = match session {
                 Ok(_) if ownership.role() == Some(ArchiveRole::Reader) => {
                     self.calls.admit(&name, Intent::Change, deadline).await?;
-                    return Ok(
-                        ports.log.change(SessionCommand::Delete { name }).await? == SessionOutcome::Deleted(true)
-                    );
+                    let delete = SessionCommand::Delete { name }.if_revision(&place.name, revision);
+                    return Ok(ports.log.change(delete).await? == SessionOutcome::Deleted(true));
                 }
                 Ok(session) => {
                     ports.archive.glance(place.folder, &[]).uids().into_iter().chain([session.uid]).collect()
@@ -139,8 +166,9 @@ impl Deletions {
                 self.erase_blocks(place, folder).await?;
             }
             let tombstone = Box::new(Tombstone::command(place.folder, &TombstoneCause::Deleted(uids), ports.new_uid()));
-            let outcome = if ports.has_idle_commands() {
-                ports.log.change(SessionCommand::Erase { name, since: *since, only_if_idle: false, tombstone }).await?
+            let outcome = if revision.is_some() || ports.has_idle_commands() {
+                let erase = SessionCommand::Erase { name, since: *since, only_if_idle: false, tombstone };
+                ports.log.change(erase.if_revision(&place.name, revision)).await?
             } else {
                 // The tombstone comes first, so that no crash leaves a copy of a deleted session.
                 ports.log.change(*tombstone).await?;
@@ -222,7 +250,7 @@ impl Deletions {
         let folder = self.locator.look(place.folder, None, Urgency::Client).await;
         // A tombstone deletes the whole folder.
         if folder.is_ok_and(|folder| folder.uids().iter().all(|uid| *uid == session.uid)) {
-            return self.erase(self.find(place.clone()).await?, deadline).await;
+            return self.erase(self.find(place.clone()).await?, None, deadline).await;
         }
         // Otherwise it ends like an expired session, which takes only its own copy with it.
         let ended = Session { changed_ms: u64::MAX, ..session.clone() };
@@ -254,7 +282,7 @@ impl Deletions {
         }
         match owns_namespace {
             true => ports.add_tombstone(place.folder.of_namespace(), &TombstoneCause::Ended).await,
-            false => self.delete_branches(place, None, ports.runtime().now()).await.map(drop),
+            false => self.delete_branches(place, self.branches_left(place), ports.runtime().now()).await.map(drop),
         }
     }
 }

@@ -301,7 +301,8 @@ impl SimMachine for SimNode {
             }
             Ok(Some(PartList { handle: HANDLE, ids: vec![part(text.digest)] }))
         };
-        append(&self, NewBlocks { name, session, handle: HANDLE, from_block, digests, text }, store_text).await
+        let new = NewBlocks { name, session, handle: HANDLE, from_block, digests, texts: text.as_slice(), edit: None };
+        append(&self, new, store_text).await
     }
 }
 

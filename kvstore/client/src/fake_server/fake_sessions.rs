@@ -160,7 +160,7 @@ impl Sessions for Fake {
                 }
             };
             let blocks = keys[first..].iter().take(count).map(block).collect();
-            Ok(v1::ManifestReply { blocks, total: keys.len() as u64 })
+            Ok(v1::ManifestReply { blocks, total: keys.len() as u64, ..Default::default() })
         })
         .await
     }
@@ -173,6 +173,7 @@ impl Sessions for Fake {
             let last = session.tokens.len().min(first + count);
             let among = |c: &&v1::ContentPart| (first..last).contains(&(c.first_token as usize));
             Ok(v1::TokensReply {
+                revision: String::new(),
                 token_ids: session.tokens[first..last].to_vec(),
                 content: session.content.iter().filter(among).cloned().collect(),
                 total: session.tokens.len() as u64,

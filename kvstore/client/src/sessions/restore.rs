@@ -3,8 +3,10 @@
 use std::time::Duration;
 
 use kvkeep_core::ids::LeaseId;
+use kvkeep_core::session::SessionRevision;
 use kvkeep_core::{MissReason, Tier};
 use kvkeep_proto::v1;
+use kvkeep_wire::sessions::revision_from_proto;
 
 use crate::call::Call;
 use crate::connection::sessions;
@@ -91,6 +93,7 @@ pub struct Restoring {
     messages: tonic::Streaming<v1::RestoreProgress>,
     until: tokio::time::Instant,
     last: Option<Restored>,
+    revision: Option<SessionRevision>,
 }
 
 impl Sessions {
@@ -109,7 +112,7 @@ impl Sessions {
             async move { sessions(channel).restore(request).await }
         };
         let messages = shared.grpc(METHOD, Safety::Repeatable, call, open).await?;
-        Ok(Restoring { messages, until, last: None })
+        Ok(Restoring { messages, until, last: None, revision: None })
     }
 }
 
@@ -131,12 +134,19 @@ impl Restoring {
             total_bytes: message.total_bytes,
         };
         if message.done {
+            self.revision = revision_from_proto(&message.revision)?;
             self.last = Some(restored(progress, message));
             // Read the end of the stream too. Otherwise the client resets it.
             let _ = tokio::time::timeout_at(self.until, self.messages.message()).await;
             return Ok(None);
         }
         Ok(Some(progress))
+    }
+
+    /// Returns the revision of the state that was loaded, once [`Self::progress`] has returned `None`. There is none while the session is
+    /// still returning from the archive, or from a server up to 0.5.
+    pub fn revision(&self) -> Option<SessionRevision> {
+        self.revision
     }
 
     /// Waits for the result.

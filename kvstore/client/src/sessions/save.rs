@@ -1,14 +1,22 @@
-//! Makes a session follow a conversation of which the caller has the whole history. `kvkeep_wire::sessions` has the steps.
+//! Makes a session follow a conversation of which the caller has the whole history. The server decides what that takes.
 
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Instant;
+
+use kvkeep_core::ErrorKind as CoreKind;
+use kvkeep_core::session::SessionRevision;
 use kvkeep_proto::v1;
 use kvkeep_wire::branch_ids;
-use kvkeep_wire::sessions::{
-    Append, Appended, Conversation, ManifestBlock, SavePort, Saved, SessionInfo, branches_among, save,
-};
+use kvkeep_wire::sessions::{Appended, Conversation, Saved, SessionInfo, branches_among};
 
+use super::append::fits_one_call;
+use super::info::session_of;
+use super::save_in_steps::SdkSave;
 use crate::call::Call;
-use crate::error::{Error, ErrorKind, Result};
-use crate::sessions::{ListSessions, OpenSession, Opening, SessionHint, Sessions};
+use crate::convert;
+use crate::error::{ErrorKind, Result};
+use crate::sessions::{ListSessions, OpenSession, Opening, Sessions};
+use crate::transport::Safety;
 
 /// Options of [`Sessions::save`]. Begin with the default, and set the fields that differ.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -25,7 +33,8 @@ impl Sessions {
     /// conversation diverges from a durable or persistent session, the former one is kept as a [branch](Self::branches), of which there
     /// are at most [`super::MAX_BRANCHES`].
     ///
-    /// Several clients can save to one session at the same time. After an error, repeat the call.
+    /// All of that takes effect at one moment, so several clients can save to one session at the same time. After an error, repeat the
+    /// call.
     pub async fn save(
         &self,
         id: &str,
@@ -33,7 +42,7 @@ impl Sessions {
         options: &SaveOptions,
         call: &Call,
     ) -> Result<Saved> {
-        SdkSave { sessions: self, options, how: Opening::Shared, call }.run(id, conversation).await
+        self.save_as(id, conversation, options, Opening::Shared, call).await
     }
 
     /// As [`Self::save`], for a connector whose request merely had this id. Unless the options have a property, a new session is
@@ -45,7 +54,94 @@ impl Sessions {
         options: &SaveOptions,
         call: &Call,
     ) -> Result<Saved> {
-        SdkSave { sessions: self, options, how: Opening::Implicit, call }.run(id, conversation).await
+        self.save_as(id, conversation, options, Opening::Implicit, call).await
+    }
+
+    /// A request whose reply is lost can be sent again only if it requires a revision. Otherwise it could undo a later save of another
+    /// client. So the first attempt requires the revision of the open, and only a session that others are changing needs a second one.
+    async fn save_as(
+        &self,
+        id: &str,
+        conversation: &Conversation,
+        options: &SaveOptions,
+        how: Opening,
+        call: &Call,
+    ) -> Result<Saved> {
+        conversation.check()?;
+        let in_steps = SdkSave { sessions: self, options, how, call };
+        if !self.has_revisions() || !fits_one_call(&conversation.token_ids, &conversation.keys, &[]) {
+            return in_steps.in_steps(id, conversation).await;
+        }
+        let until = Instant::now() + self.ns.client.shared.within(&self.with_time_for(conversation.keys.len(), call));
+        let rest = || call.clone().within(until.saturating_duration_since(Instant::now()));
+        let (opened, _) = self.open_as(id, &options.open, how, &rest()).await?;
+        // The open can have reached another server than the last call.
+        if !self.has_revisions() {
+            return in_steps.in_steps(id, conversation).await;
+        }
+        let sent = AtomicU32::new(0);
+        let error = match self.save_at(id, (conversation, options.replace), opened.revision(), &sent, &rest()).await {
+            Err(error) => error,
+            saved => return saved,
+        };
+        match error.kind() {
+            // A node of the cluster is too old.
+            ErrorKind::Refused(CoreKind::Config) | ErrorKind::Version => in_steps.in_steps(id, conversation).await,
+            ErrorKind::Refused(CoreKind::Conflict | CoreKind::UnknownSession) if sent.load(Ordering::Relaxed) > 1 => {
+                let message = "it is unknown whether the save was made, and another client has changed the session; repeat the save";
+                Err(kvkeep_core::Error::new(CoreKind::Unavailable, message).with("session", id).into())
+            }
+            ErrorKind::Refused(CoreKind::Conflict | CoreKind::UnknownSession) => {
+                let OpenSession { durability, ttl, priority, attributes, parent: _ } = &options.open;
+                let request = |ctx| v1::SaveSessionRequest {
+                    durability: durability.map_or(0, convert::durability_to_proto),
+                    ttl_ms: ttl.map_or(0, convert::long_millis_to_proto),
+                    priority: *priority,
+                    attributes: attributes.clone().into_iter().collect(),
+                    implicit: how == Opening::Implicit,
+                    ..self.save_request(ctx, id, conversation, options.replace)
+                };
+                saved_of(self.ask(&rest(), request).await?)
+            }
+            _ => Err(error),
+        }
+    }
+
+    /// Saves to a session that has this revision. `sent` counts the requests.
+    pub(super) async fn save_at(
+        &self,
+        id: &str,
+        (conversation, replace): (&Conversation, bool),
+        revision: SessionRevision,
+        sent: &AtomicU32,
+        call: &Call,
+    ) -> Result<Saved> {
+        let request = |ctx| {
+            sent.fetch_add(1, Ordering::Relaxed);
+            v1::SaveSessionRequest {
+                if_revision: revision.to_string(),
+                ..self.save_request(ctx, id, conversation, replace)
+            }
+        };
+        saved_of(self.ns.client.shared.unary_as(Safety::Repeatable, call, request).await?)
+    }
+
+    fn save_request(
+        &self,
+        ctx: v1::CallContext,
+        id: &str,
+        conversation: &Conversation,
+        replace: bool,
+    ) -> v1::SaveSessionRequest {
+        v1::SaveSessionRequest {
+            ctx: Some(ctx),
+            name: self.name(id),
+            token_ids: conversation.token_ids.clone(),
+            keys: conversation.keys.clone(),
+            replace,
+            any_first_key: true,
+            ..Default::default()
+        }
     }
 
     /// Returns the former branches that [`Self::save`] has kept of a session, the newest one first.
@@ -55,77 +151,10 @@ impl Sessions {
     }
 }
 
-/// Sends the calls of one save to the server.
-struct SdkSave<'a> {
-    sessions: &'a Sessions,
-    options: &'a SaveOptions,
-    how: Opening,
-    call: &'a Call,
-}
-
-impl SdkSave<'_> {
-    async fn run(&self, id: &str, conversation: &Conversation) -> Result<Saved> {
-        save(self, id, conversation, self.options.replace).await
-    }
-}
-
-#[tonic::async_trait]
-impl SavePort for SdkSave<'_> {
-    type Error = Error;
-
-    fn refusal(error: &Error) -> Option<kvkeep_core::ErrorKind> {
-        match error.kind() {
-            ErrorKind::Refused(kind) => Some(kind),
-            _ => None,
-        }
-    }
-
-    fn field<'e>(error: &'e Error, name: &str) -> Option<&'e str> {
-        error.context().find_map(|(field, value)| (field == name).then_some(value))
-    }
-
-    async fn open(&self, id: &str) -> Result<SessionInfo> {
-        Ok(self.sessions.open_as(id, &self.options.open, self.how, self.call).await?.0)
-    }
-
-    async fn get(&self, id: &str) -> Result<SessionInfo> {
-        self.sessions.get(id, self.call).await
-    }
-
-    async fn token_ids(&self, id: &str) -> Result<Vec<u32>> {
-        Ok(self.sessions.tokens_all(id, self.call).await?.ids)
-    }
-
-    async fn manifest(&self, id: &str) -> Result<Vec<ManifestBlock>> {
-        self.sessions.manifest_all(id, self.call).await
-    }
-
-    async fn branches(&self, id: &str) -> Result<Vec<SessionInfo>> {
-        self.sessions.branches(id, self.call).await
-    }
-
-    async fn append(&self, id: &str, append: &Append) -> Result<Appended> {
-        self.sessions.append(id, append, self.call).await
-    }
-
-    async fn fork(&self, id: &str, to: &str) -> Result<()> {
-        self.sessions.fork(id, to, None, self.call).await.map(drop)
-    }
-
-    async fn truncate(&self, id: &str, blocks: u64, keep_tokens: bool) -> Result<()> {
-        self.sessions.truncate(id, blocks, keep_tokens, self.call).await.map(drop)
-    }
-
-    async fn close(&self, id: &str) -> Result<SessionInfo> {
-        self.sessions.close(id, self.call).await
-    }
-
-    async fn delete(&self, id: &str, superseded: bool) -> Result<()> {
-        let how = v1::DeleteSessionRequest { superseded, ..Default::default() };
-        self.sessions.delete_as(id, how, self.call).await.map(drop)
-    }
-
-    async fn set_priority(&self, id: &str, priority: i32) -> Result<()> {
-        self.sessions.hint(id, &[SessionHint::Priority(priority)], self.call).await.map(drop)
-    }
+fn saved_of(reply: v1::SaveSessionReply) -> Result<Saved> {
+    let v1::SaveSessionReply { missing_blocks, copies, wanted_copies, repeated, branch_id, .. } = reply;
+    let session = session_of(reply.session)?;
+    let appended = Appended { blocks: session.blocks, tokens: session.tokens, repeated, copies, wanted_copies };
+    let dropped = reply.dropped_branches.into_iter().map(|branch| session_of(Some(branch))).collect::<Result<_>>()?;
+    Ok(Saved::new(session, appended, missing_blocks, (!branch_id.is_empty()).then_some(branch_id), dropped))
 }

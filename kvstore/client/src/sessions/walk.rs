@@ -1,6 +1,12 @@
 //! Reads complete lists, manifests and token ids, page by page.
+//!
+//! Each page of a session names the revision of the one before, and the server refuses it unless the session has only grown since. All
+//! pages are therefore parts of the state that the last one has.
+
+use std::time::Instant;
 
 use bytes::Bytes;
+use kvkeep_core::session::{EXPECTED_REVISION, SessionRevision};
 use kvkeep_wire::sessions::{ManifestBlock, SessionInfo};
 
 use crate::call::Call;
@@ -8,13 +14,15 @@ use crate::error::{Error, Result};
 use crate::sessions::Sessions;
 use crate::sessions::info::{ListSessions, Tokens};
 
-/// Reads the blocks of a session page by page. It includes blocks that are appended in the meantime.
+/// Reads the blocks of a session page by page. It includes blocks that are appended in the meantime, and fails with `conflict` after
+/// any other change of them.
 pub struct ManifestWalk<'a> {
     sessions: &'a Sessions,
     id: &'a str,
     call: &'a Call,
     next: u64,
     end: Option<u64>,
+    revision: Option<SessionRevision>,
 }
 
 impl ManifestWalk<'_> {
@@ -23,7 +31,8 @@ impl ManifestWalk<'_> {
         if self.end.is_some_and(|end| self.next >= end) {
             return Ok(None);
         }
-        let page = self.sessions.manifest(self.id, self.next, 0, self.call).await?;
+        let (page, revision) =
+            self.sessions.manifest_page(self.id, (self.next, 0), false, self.revision, self.call).await?;
         if page.blocks.is_empty() && page.total > self.next {
             return Err(
                 Error::protocol("a page of a manifest is empty, but not the last one").with("session_id", self.id)
@@ -31,6 +40,7 @@ impl ManifestWalk<'_> {
         }
         self.next += page.blocks.len() as u64;
         self.end = Some(page.total);
+        self.revision = revision;
         Ok((!page.blocks.is_empty()).then_some(page.blocks))
     }
 
@@ -80,12 +90,33 @@ impl Sessions {
 
     /// Reads the blocks of a session from `first` on. Each page is a separate call.
     pub fn walk_manifest<'a>(&'a self, id: &'a str, first: u64, call: &'a Call) -> ManifestWalk<'a> {
-        ManifestWalk { sessions: self, id, call, next: first, end: None }
+        ManifestWalk { sessions: self, id, call, next: first, end: None, revision: None }
     }
 
-    /// Returns all blocks of a session.
+    /// Repeats a read that an edit has interrupted, until the deadline of the call.
+    async fn uninterrupted<T, F: Future<Output = Result<T>>>(&self, call: &Call, read: impl Fn() -> F) -> Result<T> {
+        let until = Instant::now() + self.ns.client.shared.within(call);
+        loop {
+            match read().await {
+                Err(error)
+                    if error.context().any(|(field, _)| field == EXPECTED_REVISION) && Instant::now() < until => {}
+                result => return result,
+            }
+        }
+    }
+
+    /// Returns all blocks of one state of a session.
     pub async fn manifest_all(&self, id: &str, call: &Call) -> Result<Vec<ManifestBlock>> {
-        let mut walk = self.walk_manifest(id, 0, call);
+        self.uninterrupted(call, || self.read_manifest(id, None, call)).await
+    }
+
+    pub(super) async fn read_manifest(
+        &self,
+        id: &str,
+        since: Option<SessionRevision>,
+        call: &Call,
+    ) -> Result<Vec<ManifestBlock>> {
+        let mut walk = ManifestWalk { revision: since, ..self.walk_manifest(id, 0, call) };
         let mut blocks = Vec::new();
         while let Some(page) = walk.next_page().await? {
             blocks.extend(page);
@@ -93,23 +124,49 @@ impl Sessions {
         Ok(blocks)
     }
 
-    /// Returns all token ids and content. If `damaged` is set, they end before the damage.
+    /// Returns all token ids and content of one state of a session. If `damaged` is set, they end before the damage.
     pub async fn tokens_all(&self, id: &str, call: &Call) -> Result<Tokens> {
         self.tokens_from(id, 0, call).await
     }
 
     /// Returns the token ids and content from the token `first` on, as [`Self::tokens_all`].
     pub async fn tokens_from(&self, id: &str, first: u64, call: &Call) -> Result<Tokens> {
+        Ok(self.tokens_with_revision(id, first, None, call).await?.0)
+    }
+
+    /// As [`Self::tokens`], or without a `count` as [`Self::tokens_from`]. Also returns the revision of the state that was read, unless the
+    /// server is of a release up to 0.5.
+    pub async fn tokens_with_revision(
+        &self,
+        id: &str,
+        first: u64,
+        count: Option<u32>,
+        call: &Call,
+    ) -> Result<(Tokens, Option<SessionRevision>)> {
+        self.uninterrupted(call, || self.read_tokens(id, (first, count), None, call)).await
+    }
+
+    pub(super) async fn read_tokens(
+        &self,
+        id: &str,
+        (first, count): (u64, Option<u32>),
+        mut since: Option<SessionRevision>,
+        call: &Call,
+    ) -> Result<(Tokens, Option<SessionRevision>)> {
+        if let Some(count) = count {
+            return self.tokens_page(id, (first, count), since, call).await;
+        }
         let mut all = Tokens::default();
         loop {
-            let page = self.tokens(id, first + all.ids.len() as u64, 0, call).await?;
+            let (page, revision) = self.tokens_page(id, (first + all.ids.len() as u64, 0), since, call).await?;
+            since = revision;
             let got = page.ids.len();
             all.ids.extend(page.ids);
             all.content.extend(page.content);
             all.total = page.total;
             all.damaged = page.damaged;
             if all.damaged || first + all.ids.len() as u64 >= all.total {
-                return Ok(all);
+                return Ok((all, revision));
             }
             if got == 0 {
                 return Err(

@@ -49,6 +49,7 @@ calls! {
     "list", Repeatable: blocks.list(ListRequest) -> ListReply;
     "open_session", Repeatable: sessions.open(OpenSessionRequest) -> OpenSessionReply;
     "append_session", Repeatable: sessions.append(AppendSessionRequest) -> AppendSessionReply;
+    "save_session", OnceIfAvailable: sessions.save(SaveSessionRequest) -> SaveSessionReply;
     "get_session", Repeatable: sessions.get(GetSessionRequest) -> GetSessionReply;
     "list_sessions", Repeatable: sessions.list(ListSessionsRequest) -> ListSessionsReply;
     "session_manifest", Repeatable: sessions.manifest(ManifestRequest) -> ManifestReply;

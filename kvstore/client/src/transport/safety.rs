@@ -7,4 +7,6 @@ pub(crate) enum Safety {
     Repeatable,
     /// The call is repeated only if the server has not executed it.
     Once,
+    /// As `Once`, for a call that may also have been executed if the server answers `unavailable`.
+    OnceIfAvailable,
 }

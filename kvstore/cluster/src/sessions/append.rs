@@ -9,7 +9,8 @@ use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
 use kvkeep_core::directory::{PartDurability, SLICE};
 use kvkeep_core::session::{
-    MAX_REPLICAS, Replica, ReplicaAck, Session, SessionCommand, SessionName, SessionOutcome, TokenBlock,
+    MAX_REPLICAS, Replica, ReplicaAck, Session, SessionCommand, SessionCut, SessionEdit, SessionId, SessionName,
+    SessionOutcome, SessionRevision, TokenBlock,
 };
 use kvkeep_core::{Digest, Durability, Error, ErrorKind, Handle, MemberId, PartId, Result};
 
@@ -23,12 +24,23 @@ use crate::peer_health::Patience;
 /// Maximum number of attempts for one append. Another attempt is needed only if a garbage collection has begun in the meantime.
 const MAX_ATTEMPTS: usize = 4;
 
+/// What an append does in addition, and requires, once all nodes have [`EDIT_VERSION`](kvkeep_core::session::EDIT_VERSION).
+#[derive(Clone, Debug, Default)]
+pub struct Edit {
+    /// The session must have this revision.
+    pub revision: Option<SessionRevision>,
+    /// The id and the unique number of the branch that keeps the session's former state.
+    pub branch: Option<(SessionId, u64)>,
+    /// The beginning to which the new blocks are appended.
+    pub cut: Option<SessionCut>,
+}
+
 /// Blocks and token ids to append.
 #[derive(Clone, Copy, Debug)]
 pub struct NewBlocks<'a> {
     /// The name of the session.
     pub name: &'a SessionName,
-    /// The session before the append.
+    /// The session before the append, and after the cut of an edit.
     pub session: &'a Session,
     /// The namespace with the weights version of the client.
     pub handle: Handle,
@@ -36,14 +48,33 @@ pub struct NewBlocks<'a> {
     pub from_block: u64,
     /// The blocks. The client has stored them on this node.
     pub digests: &'a [Digest],
-    /// The block of token ids, if there is one.
-    pub text: Option<TokenBlock>,
+    /// The blocks of token ids. Only an edit can have more than one.
+    pub texts: &'a [TokenBlock],
+    /// `None`: a plain append.
+    pub edit: Option<&'a Edit>,
+}
+
+impl NewBlocks<'_> {
+    fn command(&self, acks: Vec<ReplicaAck>) -> SessionCommand {
+        let Self { from_block, texts, .. } = *self;
+        let name = self.name.clone();
+        let uid = self.session.uid;
+        let weights_version = self.handle.weights_version;
+        let digests = self.digests.to_vec();
+        let Some(Edit { revision, branch, cut }) = self.edit.cloned() else {
+            let text = texts.first().copied();
+            return SessionCommand::Append { name, uid, weights_version, from_block, digests, text, acks };
+        };
+        let texts = texts.to_vec();
+        let edit = SessionEdit { name, uid, weights_version, branch, cut, from_block, digests, texts, acks };
+        SessionCommand::Edit(Box::new(edit)).if_revision(self.name, revision)
+    }
 }
 
 /// Makes blocks durable on enough nodes if the session needs that, and proposes the append with their acknowledgements. If garbage
 /// collections have begun in the meantime, the acknowledgements are not valid, and this repeats both steps.
 ///
-/// `store_text` stores the block of token ids on this node with a durability, and returns its part. It is called in each attempt.
+/// `store_text` stores the blocks of token ids on this node with a durability, and returns their parts. It is called in each attempt.
 ///
 /// # Errors
 /// `Conflict` if a block is not completely cached; `Full` or `Unavailable` if too few nodes store a copy; `Throttled` after too many
@@ -53,13 +84,13 @@ pub async fn append<N: SessionNode, F: Future<Output = Result<Option<PartList>>>
     new: NewBlocks<'_>,
     store_text: impl Fn(Durability) -> F,
 ) -> Result<SessionOutcome> {
-    let NewBlocks { name, session, handle, from_block, digests, text } = new;
+    let NewBlocks { name, session, from_block, digests, texts, edit, .. } = new;
     // The session would count as cached, and its blocks could return before the append is committed.
     session.check_has_blocks(&name.id)?;
     // An empty append only asks whether the session is safe.
-    let is_empty = digests.is_empty() && text.is_none();
+    let is_empty = digests.is_empty() && texts.is_empty();
     let is_durable = session.durability == Durability::Durable;
-    let needs_copies = if is_empty { has_durable_data(session) } else { text.is_some() || is_durable };
+    let needs_copies = if is_empty { has_durable_data(session) } else { !texts.is_empty() || is_durable };
     let members = Copies::new(&**node);
     let is_strict = needs_copies && members.is_strict();
     // A single copy stops being enough if this node begins to drain during the append.
@@ -72,37 +103,32 @@ pub async fn append<N: SessionNode, F: Future<Output = Result<Option<PartList>>>
     let complete: Vec<MemberId> = session.complete_replicas().collect();
     let is_checked = is_durable && (complete.is_empty() || complete.contains(&node.member()));
     let mut is_known = !is_checked && !digests.is_empty() && session.names(from_block, digests);
+    // No node can copy a damaged session before the cut has removed what it lacks.
+    let cuts_damage = complete.is_empty() && edit.is_some_and(|edit| edit.cut.is_some());
     for _ in 0..MAX_ATTEMPTS {
         let acks = if is_known { Vec::new() } else { store(node, new, &store_text).await? };
-        if is_strict {
+        if is_strict && !cuts_damage {
             keep_one_whole(node, name, session, &acks).await?;
         }
-        let command = SessionCommand::Append {
-            name: name.clone(),
-            uid: session.uid,
-            weights_version: handle.weights_version,
-            from_block,
-            digests: digests.to_vec(),
-            text,
-            acks,
-        };
-        match node.change(&command).await.map_err(repeatable)? {
+        let mut outcome = node.change(&new.command(acks)).await.map_err(repeatable)?;
+        match &mut outcome {
             // If the session was truncated in the meantime, this append is not a repetition, and the next attempt checks its blocks.
-            SessionOutcome::StaleAcks => is_known = false,
-            // The replicas of a repeated or empty append have not acknowledged anything, and may have been lost since.
-            SessionOutcome::Appended { blocks, tokens, repeated, copies }
-                if is_strict && (repeated || is_empty || usize::from(copies) < required()) =>
-            {
-                let copies = confirm(node, name, session.uid).await?.unwrap_or(copies);
-                return Ok(SessionOutcome::Appended { blocks, tokens, repeated, copies });
+            SessionOutcome::StaleAcks => {
+                is_known = false;
+                continue;
             }
-            // The append may have brought back the blocks that a damaged session lacked.
-            SessionOutcome::Appended { blocks, tokens, repeated, copies: 0 } if needs_copies => {
-                let copies = complete_replica(node, name, session.uid).await.is_ok().into();
-                return Ok(SessionOutcome::Appended { blocks, tokens, repeated, copies });
+            SessionOutcome::Appended { repeated, copies, .. } | SessionOutcome::Edited { repeated, copies, .. } => {
+                if is_strict && (*repeated || is_empty || usize::from(*copies) < required()) {
+                    // The replicas of a repeated or empty append have not acknowledged anything, and may have been lost since.
+                    *copies = confirm(node, name, session.uid).await?.unwrap_or(*copies);
+                } else if needs_copies && *copies == 0 {
+                    // The append may have brought back the blocks that a damaged session lacked.
+                    *copies = complete_replica(node, name, session.uid).await.is_ok().into();
+                }
             }
-            outcome => return Ok(outcome),
+            _ => {}
         }
+        return Ok(outcome);
     }
     Err(Error::new(ErrorKind::Throttled, "a garbage collection began during each attempt to append; try again")
         .with("attempts", MAX_ATTEMPTS))
@@ -119,13 +145,13 @@ async fn store<N: SessionNode, F: Future<Output = Result<Option<PartList>>>>(
     new: NewBlocks<'_>,
     store_text: impl Fn(Durability) -> F,
 ) -> Result<Vec<ReplicaAck>> {
-    let NewBlocks { session, handle, digests, text, .. } = new;
+    let NewBlocks { session, handle, digests, texts, .. } = new;
     // The order matters: get the epoch, protect the blocks, then check them.
     let gc_epoch = gc_epoch(&**node).await?;
     node.protect(digests);
-    node.protect(text.as_ref().map_or(&[], |text| std::slice::from_ref(&text.digest)));
+    node.protect(&Vec::from_iter(texts.iter().map(|text| text.digest)));
     let mut blocks = durable_parts(&**node, digests, session.durability)?;
-    if blocks.is_empty() && text.is_none() {
+    if blocks.is_empty() && texts.is_empty() {
         return Ok(Vec::new());
     }
     blocks.extend(earlier_parts(&**node, new));

@@ -80,6 +80,7 @@ impl Api {
                 ("grpc_put", true),
                 ("save", true),
                 ("backup", true),
+                (kvkeep_wire::sessions::REVISIONS_FEATURE, true),
                 ("loans", true),
                 ("loans_in_any_file", true),
                 ("unique_region_ids", true),

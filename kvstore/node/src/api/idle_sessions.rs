@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kvkeep_archive::{ArchivedSession, NameHash, Scope};
 use kvkeep_core::catalogue::NamespaceRecord;
-use kvkeep_core::session::{Declared, Session, SessionId, SessionName};
+use kvkeep_core::session::{Declared, Session, SessionId, SessionName, SessionRevision};
 use kvkeep_core::{Error, ErrorKind, Handle, NamespaceId, Result};
 use kvkeep_lifecycle::{Intent, Lifecycle, Needed, branches, is_shared};
 use kvkeep_proto::v1;
@@ -238,10 +238,15 @@ impl IdleSessions {
             if !is_wanted || was_listed || ownership.has_expired(s) || ports.has_tombstone(*folder) {
                 return None;
             }
+            let blocks = if current.includes(&copy.last) { copy.blocks() } else { 0 };
+            let uid = copy.last.name.copy.uid;
+            let revision =
+                SessionRevision { uid, changed_ms: s.changed_ms, appends: s.appends, blocks, tokens: s.tokens };
             Some(v1::SessionInfo {
-                blocks: if current.includes(&copy.last) { copy.blocks() } else { 0 },
+                blocks,
                 weights_current: true,
-                uid: copy.last.name.copy.uid,
+                uid,
+                revision: revision.to_string(),
                 ..properties_to_proto(namespace.handle(), s.clone(), now_ms)
             })
         };

@@ -7,12 +7,13 @@
 //!
 //! | part | files |
 //! |---|---|
-//! | [`SessionApi`] | `sessions`, `save`, `restore`, `idle_sessions` |
+//! | [`SessionApi`] | `sessions`, `append`, `save` (with `save_plan` and `save_port`), `restore`, `idle_sessions` |
 //! | [`CatalogueApi`] | `namespaces`, `tenants`, `keys` |
 //! | [`ArchiveApi`] | `archive`, `archive_checks` |
 //! | [`InspectApi`] | `inspect`, `gauges`, `fsck` |
 //! | [`NodesApi`] | `nodes` |
 
+mod append;
 mod archive;
 mod archive_checks;
 pub mod call_meter;
@@ -33,6 +34,8 @@ pub mod put;
 pub mod restore;
 pub mod roles;
 pub mod save;
+mod save_plan;
+mod save_port;
 pub mod sessions;
 mod tenants;
 

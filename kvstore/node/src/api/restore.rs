@@ -47,6 +47,7 @@ impl SessionApi {
         let mut reply = v1::RestoreProgress {
             total_blocks: session.blocks(),
             tokens: session.tokens,
+            revision: session.revision().to_string(),
             weights_current: handle == namespace.handle(),
             done: true,
             ..Default::default()

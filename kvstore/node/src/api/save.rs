@@ -1,17 +1,30 @@
-//! Saves a conversation for a client without the SDK. The steps are those of the SDK (`kvkeep_wire::sessions`), so both kinds of client
-//! can save to one session, and a cancelled call is as harmless as an SDK that crashes.
+//! Saves a whole conversation.
+//!
+//! ```text
+//! open ──> read one state ──> decide what stays ──> edit, if the session still has that state ──> prune the branches
+//!             ^───────────────────────────────────────── otherwise ┘
+//! ```
+//! The edit is one entry of the log, so a call that is cancelled has stored either the whole conversation or none of it.
+
+use std::sync::Arc;
 
 use bytes::Bytes;
-use kvkeep_core::{Error, ErrorKind, Handle, Result};
+use kvkeep_cluster::sessions::append::Edit;
+use kvkeep_core::session::{MAX_EDIT_BLOCKS, Session, SessionName, SessionRevision, has_other_revision, is_closed};
+use kvkeep_core::{Durability, Error, ErrorKind, Handle, Result};
 use kvkeep_proto::v1;
-use kvkeep_wire::branch_ids;
+use kvkeep_wire::session_kind::SessionKind;
 use kvkeep_wire::sessions::{
-    Append, Appended, Conversation, ManifestBlock, SavePort, SessionInfo, append_in_steps, block_from_proto,
-    branches_among, save, session_from_proto,
+    Append, Conversation, PrunedBranches, SavePort as _, SessionInfo, Transcript, prune_branches, save,
+    session_to_proto,
 };
 
-use super::sessions::{SessionApi, named};
+use super::save_plan::{KeptBeginning, WantedHistory};
+use super::save_port::{ServerSave, session_of};
+use super::sessions::named;
 use super::{Api, ApiCall, check_keys};
+use crate::sessions::AppendResult;
+use crate::sessions::edits::new_branch;
 use crate::tasks::cut_short;
 
 /// Maximum number of running saves. Each holds the token ids of its session and its branches.
@@ -19,31 +32,54 @@ const MAX_SAVES: u64 = 256;
 
 /// Stores a whole conversation in a session.
 pub async fn save_session(api: &Api, call: &ApiCall, request: v1::SaveSessionRequest) -> Result<v1::SaveSessionReply> {
-    let v1::SaveSessionRequest { ctx: _, name, token_ids, keys, replace, durability, ttl_ms, priority, attributes } =
-        request;
-    let (handle, _) = named(name.clone())?;
+    let v1::SaveSessionRequest {
+        name,
+        token_ids,
+        keys,
+        replace,
+        durability,
+        ttl_ms,
+        priority,
+        attributes,
+        implicit,
+        ..
+    } = request;
+    let wire_handle = name.as_ref().and_then(|name| name.handle);
+    let (handle, name) = named(name)?;
     check_keys(&keys)?;
     let namespace = api.namespaces.current_namespace(call.caller, handle)?;
-    check_beginning(api, call, handle, &keys)?;
+    if !request.any_first_key {
+        check_beginning(api, call, handle, &keys)?;
+    }
+    let conversation = Conversation::new(token_ids, keys, namespace.layout.tokens_per_block);
+    conversation.check()?;
+    let open = v1::OpenSessionRequest { durability, ttl_ms, priority, attributes, implicit, ..Default::default() };
+    let required = api.sessions.required_revision(&request.if_revision)?;
+    if required.is_some() && open != v1::OpenSessionRequest::default() {
+        let message = "a save that requires a revision does not open its session, so it takes no properties";
+        return Err(Error::new(ErrorKind::InvalidArgument, message));
+    }
     let _running = api.clients.saves.take(call.caller.tenant, 1, MAX_SAVES).ok_or_else(|| {
         Error::new(ErrorKind::Throttled, "too many conversations are being saved; try again").with("max", MAX_SAVES)
     })?;
-    let v1::SessionName { handle, session_id } = name.unwrap_or_default();
-    let open = v1::OpenSessionRequest { durability, ttl_ms, priority, attributes, ..Default::default() };
     // The blocks can be on other nodes, even if the client has said hello to this one.
-    let port = ServerSave { api: &api.session_api, call: &ApiCall { is_untied: true, ..call.clone() }, handle, open };
-    let conversation = Conversation::new(token_ids, keys, namespace.layout.tokens_per_block);
-    let saving = tokio::time::timeout_at(call.deadline, save(&port, &session_id, &conversation, replace));
-    let saved =
-        saving.await.map_err(|_| Error::new(ErrorKind::Late, "the deadline passed during the save: repeat it"))??;
-    Ok(v1::SaveSessionReply {
-        session: port.get_proto(&session_id).await?,
-        missing_blocks: saved.missing_blocks,
-        copies: saved.appended.copies,
-        wanted_copies: saved.appended.wanted_copies,
-        branch_id: saved.branch.unwrap_or_default(),
-        dropped_branch_ids: saved.dropped.into_iter().map(|branch| branch.id).collect(),
-    })
+    let port = ServerSave {
+        api: &api.session_api,
+        call: &ApiCall { is_untied: true, ..call.clone() },
+        handle: wire_handle,
+        open,
+    };
+    let saving = async {
+        if required.is_none() && (conversation.keys.len() > MAX_EDIT_BLOCKS || !api.sessions.can_edit()) {
+            return save_in_steps(&port, name.id.as_str(), &conversation, replace).await;
+        }
+        let digests = api.blocks.digests(call.caller, handle, conversation.keys.iter().map(|key| &key[..]));
+        let tokens_per_block = conversation.tokens_per_block.into();
+        let wanted = WantedHistory { ids: &conversation.token_ids, digests: &digests, tokens_per_block, replace };
+        Saving { port: &port, handle, name: &name, wanted, keys: &conversation.keys, required }.run().await
+    };
+    let late = |_| Error::new(ErrorKind::Late, "the deadline passed during the save: repeat it");
+    tokio::time::timeout_at(call.deadline, saving).await.map_err(late)?
 }
 
 /// Refuses the likely mistake of sending only the keys of the last turn, if this node has the first of their blocks.
@@ -58,126 +94,185 @@ fn check_beginning(api: &Api, call: &ApiCall, handle: Handle, keys: &[Bytes]) ->
     }
 }
 
-fn session_of(info: Option<v1::SessionInfo>) -> Result<SessionInfo> {
-    session_from_proto(info)?.ok_or_else(cut_short)
+async fn save_in_steps(
+    port: &ServerSave<'_>,
+    id: &str,
+    conversation: &Conversation,
+    replace: bool,
+) -> Result<v1::SaveSessionReply> {
+    let saved = save(port, id, conversation, replace).await?;
+    Ok(v1::SaveSessionReply {
+        session: port.get_proto(id).await?,
+        missing_blocks: saved.missing_blocks,
+        copies: saved.appended.copies,
+        wanted_copies: saved.appended.wanted_copies,
+        repeated: saved.appended.repeated,
+        branch_id: saved.branch.unwrap_or_default(),
+        ..with_dropped(&saved.dropped)
+    })
 }
 
-/// Makes the calls of one save on this node, with the rights of its client.
-struct ServerSave<'a> {
-    api: &'a SessionApi,
-    call: &'a ApiCall,
-    handle: Option<v1::Handle>,
-    /// Without a name.
-    open: v1::OpenSessionRequest,
-}
-
-impl ServerSave<'_> {
-    fn name(&self, id: &str) -> Option<v1::SessionName> {
-        Some(v1::SessionName { handle: self.handle, session_id: id.to_owned() })
-    }
-
-    async fn get_proto(&self, id: &str) -> Result<Option<v1::SessionInfo>> {
-        Ok(self.api.get_session(self.call, v1::GetSessionRequest { ctx: None, name: self.name(id) }).await?.session)
+fn with_dropped(dropped: &[SessionInfo]) -> v1::SaveSessionReply {
+    v1::SaveSessionReply {
+        dropped_branch_ids: dropped.iter().map(|branch| branch.id.clone()).collect(),
+        dropped_branches: dropped.iter().map(session_to_proto).collect(),
+        ..Default::default()
     }
 }
 
-#[tonic::async_trait]
-impl SavePort for ServerSave<'_> {
-    type Error = Error;
+/// Whether another client has changed or deleted the session since it was read.
+fn is_overtaken(error: &Error) -> bool {
+    has_other_revision(error) || error.kind() == ErrorKind::UnknownSession
+}
 
-    fn refusal(error: &Error) -> Option<ErrorKind> {
-        Some(error.kind())
-    }
+/// One save.
+struct Saving<'a> {
+    port: &'a ServerSave<'a>,
+    handle: Handle,
+    name: &'a SessionName,
+    wanted: WantedHistory<'a>,
+    /// Without those from the first block on that cannot be stored.
+    keys: &'a [Bytes],
+    required: Option<SessionRevision>,
+}
 
-    fn field<'e>(error: &'e Error, name: &str) -> Option<&'e str> {
-        error.context().iter().find_map(|(field, value)| (*field == name).then_some(value.as_str()))
-    }
+/// The change that one state of the session needs.
+struct Decision {
+    stored_ids: Vec<u32>,
+    append: Append,
+    edit: Edit,
+}
 
-    async fn open(&self, id: &str) -> Result<SessionInfo> {
-        let request = v1::OpenSessionRequest { name: self.name(id), ..self.open.clone() };
-        session_of(self.api.open_session(self.call, request).await?.session)
-    }
-
-    async fn get(&self, id: &str) -> Result<SessionInfo> {
-        session_of(self.get_proto(id).await?)
-    }
-
-    async fn token_ids(&self, id: &str) -> Result<Vec<u32>> {
-        let mut ids = Vec::new();
+impl Saving<'_> {
+    async fn run(mut self) -> Result<v1::SaveSessionReply> {
+        let ServerSave { api, call, .. } = *self.port;
+        let _turn = api.sessions.save_turns.wait(self.name).await;
+        let may_open = self.required.is_none();
+        let mut opened_uid = None;
+        let mut full = None;
         loop {
-            let request = v1::TokensRequest { ctx: None, name: self.name(id), first_token: ids.len() as u64, count: 0 };
-            let page = self.api.session_tokens(self.call, request).await?;
-            ids.extend_from_slice(&page.token_ids);
-            if page.damaged || page.token_ids.is_empty() || ids.len() as u64 >= page.total {
-                return Ok(ids);
+            if may_open && opened_uid.is_none() {
+                opened_uid = Some(self.port.open(self.name.id.as_str()).await?.uid);
+            }
+            let session = match api.record(call, self.name).await {
+                Ok((_, session)) if !may_open || (session.open && opened_uid == Some(session.uid)) => session,
+                Err(error) if !may_open || error.kind() != ErrorKind::UnknownSession => return Err(error),
+                // Another client has closed or deleted the session.
+                _ => {
+                    opened_uid = None;
+                    continue;
+                }
+            };
+            let decision = match self.decide(&session).await {
+                Err(error) if may_open && is_overtaken(&error) => continue,
+                decision => decision?,
+            };
+            let Decision { append, edit, .. } = &decision;
+            let error = match api.edit(call, (self.handle, self.name.clone()), append.clone(), edit.clone()).await {
+                Ok(result) => {
+                    let reply = self.finish(decision, result).await;
+                    return full.map_or(reply, Err);
+                }
+                Err(error) => error,
+            };
+            let missing = ServerSave::field(&error, "index_in_append").and_then(|index| index.parse::<usize>().ok());
+            match error.kind() {
+                _ if is_overtaken(&error) || (may_open && is_closed(&error)) => {}
+                ErrorKind::Conflict if missing.is_some() => {
+                    self.keys = &self.keys[..append.from_block as usize + missing.unwrap_or_default()];
+                }
+                // The server keeps space for token ids, from which the refused blocks can be computed again.
+                ErrorKind::Full if !append.keys.is_empty() && !append.token_ids.is_empty() => {
+                    self.keys = &self.keys[..append.from_block as usize];
+                    full = Some(error);
+                }
+                _ => return Err(full.unwrap_or(error)),
             }
         }
     }
 
-    async fn manifest(&self, id: &str) -> Result<Vec<ManifestBlock>> {
-        let mut blocks = Vec::new();
-        loop {
-            let request =
-                v1::ManifestRequest { name: self.name(id), first_block: blocks.len() as u64, ..Default::default() };
-            let page = self.api.session_manifest(self.call, request).await?;
-            blocks.extend(page.blocks);
-            if blocks.len() as u64 >= page.total {
-                return blocks.into_iter().map(block_from_proto).collect();
-            }
+    async fn decide(&self, session: &Arc<Session>) -> Result<Decision> {
+        let ServerSave { api, call, .. } = *self.port;
+        let id = &self.name.id;
+        let ids = self.wanted.ids;
+        let check_revision = || self.required.map_or(Ok(()), |required| session.check_revision(id, required));
+        // A session that has the conversation may have it from an attempt whose reply was lost.
+        if session.tokens != ids.len() as u64 || self.required.is_some_and(|required| required.uid != session.uid) {
+            check_revision()?;
         }
-    }
-
-    async fn branches(&self, id: &str) -> Result<Vec<SessionInfo>> {
-        let mut request =
-            v1::ListSessionsRequest { handle: self.handle, id_prefix: branch_ids::prefix(id), ..Default::default() };
-        let mut all = Vec::new();
-        loop {
-            let page = self.api.list_sessions(self.call, request.clone()).await?;
-            for session in page.sessions {
-                all.push(session_of(Some(session))?);
-            }
-            if page.next_page_token.is_empty() {
-                return Ok(branches_among(all, id));
-            }
-            request.page_token = page.next_page_token;
+        let stored_ids = self.port.token_ids_of(session).await?;
+        let weights_current = session.weights_version == self.handle.weights_version;
+        let mut kept = self.wanted.kept_of(session, &stored_ids, weights_current);
+        if let Some(lost) = self.first_lost_block(session).await? {
+            kept.blocks = kept.blocks.min(lost);
         }
-    }
-
-    async fn append(&self, id: &str, append: &Append) -> Result<Appended> {
-        let send = |step| self.api.append_session(self.call, v1::AppendSessionRequest { name: self.name(id), ..step });
-        append_in_steps(append, self.api.config.limits.max_batch_keys as usize, send).await
-    }
-
-    async fn fork(&self, id: &str, to: &str) -> Result<()> {
-        let request = v1::ForkSessionRequest {
-            from: self.name(id),
-            session_id: to.to_owned(),
-            whole: true,
-            ..Default::default()
+        let mut edit = Edit { revision: Some(session.revision()), ..Edit::default() };
+        if kept != KeptBeginning::all_of(session) || !weights_current {
+            check_revision()?;
+            let kind = SessionKind::of(session.declared_durability(), &session.attributes);
+            edit.branch = (kind != SessionKind::Cached && !self.wanted.replace).then(|| new_branch(id)).transpose()?;
+            edit.cut = Some(kept.cut());
+            edit.revision = api.prepare_cut(call, self.name, kept.cut(), edit.revision).await?;
+        }
+        let mut append = Append {
+            from_block: kept.blocks,
+            keys: self.keys.get(kept.blocks as usize..).unwrap_or_default().to_vec(),
+            from_token: kept.tokens,
+            token_ids: ids.get(kept.tokens as usize..).unwrap_or_default().to_vec(),
+            content: Vec::new(),
         };
-        self.api.fork_session(self.call, request).await.map(drop)
+        // An earlier call may have failed because it had too few copies, which the repeated append of a durable block checks again.
+        if edit.cut.is_none()
+            && append.keys.is_empty()
+            && append.token_ids.is_empty()
+            && session.durability == Durability::Durable
+            && let Some(last) = self.keys.len().checked_sub(1)
+            && api.blocks.inventory.is_whole(&self.wanted.digests[last])
+        {
+            append.from_block = last as u64;
+            append.keys = self.keys[last..].to_vec();
+        }
+        Ok(Decision { stored_ids, append, edit })
     }
 
-    async fn truncate(&self, id: &str, blocks: u64, keep_tokens: bool) -> Result<()> {
-        let request = v1::TruncateSessionRequest { ctx: None, name: self.name(id), blocks, keep_tokens };
-        self.api.truncate_session(self.call, request).await.map(drop)
+    /// No append gets its copies while a durable session names a lost block. The caller's keys replace it, if their blocks are stored.
+    async fn first_lost_block(&self, session: &Session) -> Result<Option<u64>> {
+        let is_damaged = session.complete_replicas().next().is_none() && session.blocks() > 0;
+        if !is_damaged || session.declared_durability() != Durability::Durable {
+            return Ok(None);
+        }
+        let blocks = self.port.manifest(self.name.id.as_str()).await?;
+        Ok(blocks.iter().position(|block| !block.is_here()).map(|lost| lost as u64))
     }
 
-    async fn close(&self, id: &str) -> Result<SessionInfo> {
-        let request = v1::CloseSessionRequest { ctx: None, name: self.name(id) };
-        session_of(self.api.close_session(self.call, request).await?.session)
-    }
-
-    async fn delete(&self, id: &str, superseded: bool) -> Result<()> {
-        let request = v1::DeleteSessionRequest { name: self.name(id), superseded, ..Default::default() };
-        self.api.delete_session(self.call, request).await.map(drop)
-    }
-
-    async fn set_priority(&self, id: &str, priority: i32) -> Result<()> {
-        let hints = vec![v1::Hint { what: Some(v1::hint::What::Priority(priority)) }];
-        self.api
-            .hint_session(self.call, v1::HintSessionRequest { ctx: None, name: self.name(id), hints })
-            .await
-            .map(drop)
+    async fn finish(&self, decision: Decision, result: AppendResult) -> Result<v1::SaveSessionReply> {
+        let api = self.port.api;
+        let Decision { stored_ids, append, edit } = decision;
+        let edited = result.edited.ok_or_else(cut_short)?;
+        // Further nodes may have copied the session since the edit.
+        let stored = api.sessions.group.stored().get(self.name).cloned();
+        let session = stored.filter(|now| now.revision() == edited.revision()).unwrap_or(edited);
+        let info = api.session_to_proto(self.name, &session);
+        let ids = if session.tokens == self.wanted.ids.len() as u64 { self.wanted.ids.to_vec() } else { stored_ids };
+        let current = Transcript { info: session_of(Some(info.clone()))?, ids };
+        let continues_from = (edit.cut.is_none() && !append.token_ids.is_empty()).then_some(append.from_token);
+        // The conversation is saved, so the client must not be asked to repeat that.
+        let pruned = match prune_branches(self.port, (&current, session.manifest.iter()), continues_from).await {
+            Ok(pruned) => pruned,
+            Err(error) => {
+                tracing::debug!(session = %self.name.id, %error, "a later save prunes the branches");
+                PrunedBranches::default()
+            }
+        };
+        let branch = edit.branch.map(|(id, _)| id.to_string()).filter(|id| !pruned.contains(id));
+        Ok(v1::SaveSessionReply {
+            session: Some(info),
+            missing_blocks: (self.wanted.digests.len() as u64).saturating_sub(session.blocks()),
+            copies: result.reply.copies,
+            wanted_copies: result.reply.wanted_copies,
+            repeated: result.reply.repeated,
+            branch_id: branch.unwrap_or_default(),
+            ..with_dropped(&pruned.dropped)
+        })
     }
 }

@@ -1,31 +1,32 @@
-//! Requests that change and read sessions. [`super::restore`] has the restore.
+//! Requests that change and read sessions. Appends, saves and restores have modules of their own.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use kvkeep_archive::{ArchivedSession, NameHash};
 use kvkeep_core::catalogue::NamespaceRecord;
-use kvkeep_core::session::text::{AppendedTokens, Content};
 use kvkeep_core::session::{
-    Declared, Session, SessionChange, SessionCommand, SessionCut, SessionId, SessionName, needs_archived_blocks,
+    Declared, Session, SessionChange, SessionCommand, SessionCut, SessionId, SessionName, SessionRevision,
+    needs_archived_blocks,
 };
 use kvkeep_core::types::Hint;
 use kvkeep_core::{Error, ErrorKind, Handle, RequestInfo, Result, Tier};
-use kvkeep_lifecycle::{Intent, MAX_LOOKUPS, Needed, WantedSpace, is_shared, keeps_moving};
+use kvkeep_lifecycle::{Intent, MAX_LOOKUPS, Needed, is_shared, keeps_moving};
 use kvkeep_proto::v1;
 use kvkeep_store::{BlockStore, Caller, SLICE_KEYS};
 use kvkeep_wire::convert;
+use kvkeep_wire::sessions::revision_from_proto;
 use tokio::sync::Semaphore;
 
 use super::idle_sessions::{IdleSessions, ListCursor, SessionPageToken, properties_to_proto};
-use super::{ApiCall, check_keys, finish, page_size};
+use super::{ApiCall, finish, page_size};
 use crate::archive::{ArchiveTier, Removals};
 use crate::catalogue::namespaces::Namespaces;
 use crate::config::Config;
 use crate::read::ReadPath;
 use crate::sessions::group::SessionFilter;
 use crate::sessions::private::private_namespace;
-use crate::sessions::{AppendRequest, Sessions, is_private};
+use crate::sessions::{ForkSource, Sessions, is_private};
 use crate::telemetry::Telemetry;
 
 /// How often a session is opened for one call, if other clients delete it at once.
@@ -73,7 +74,9 @@ impl SessionApi {
         };
         let from = match request.parent_id.as_str() {
             "" => None,
-            parent => Some((SessionId::new(parent)?, Some(request.parent_blocks))),
+            parent => {
+                Some(ForkSource { id: SessionId::new(parent)?, blocks: Some(request.parent_blocks), revision: None })
+            }
         };
         if request.private {
             declared.check()?;
@@ -126,14 +129,12 @@ impl SessionApi {
         handle: Handle,
         name: &SessionName,
         declared: Option<&Declared>,
-        from: &Option<(SessionId, Option<u64>)>,
+        from: &Option<ForkSource>,
         is_unused: bool,
     ) -> Result<bool> {
         for _ in 0..MAX_LOOKUPS {
-            let (since, has_parent) = self
-                .idle
-                .prepare_open(call, name, from.as_ref().map(|(parent, _)| parent), declared, is_unused)
-                .await?;
+            let (since, has_parent) =
+                self.idle.prepare_open(call, name, from.as_ref().map(|parent| &parent.id), declared, is_unused).await?;
             match self
                 .sessions
                 .open_session(call.caller, handle, name.id.clone(), declared.cloned(), from.clone(), since)
@@ -148,56 +149,6 @@ impl SessionApi {
             }
         }
         Err(keeps_moving(name))
-    }
-
-    /// Appends stored blocks and token ids to a session.
-    pub async fn append_session(
-        &self,
-        call: &ApiCall,
-        request: v1::AppendSessionRequest,
-    ) -> Result<v1::AppendSessionReply> {
-        let (handle, name) = named(request.name)?;
-        self.config.limits.keys_within(request.keys.len())?;
-        check_keys(&request.keys)?;
-        let content = request.content.into_iter().map(|c| Content {
-            first: c.first_token,
-            tokens: c.tokens,
-            id: c.content_id.to_vec(),
-        });
-        let tokens = AppendedTokens { first: request.from_token, ids: request.token_ids, content: content.collect() };
-        tokens.check()?;
-        let (from_block, keys, tokens) = (request.from_block, request.keys, Some(tokens));
-        let append = AppendRequest { name, handle, from_block, keys, tokens, may_be_elsewhere: call.is_untied };
-        let attempt = |append: AppendRequest| async {
-            let (sessions, caller) = (Arc::clone(&self.sessions), call.caller);
-            let appending = async move { sessions.append_session(caller, append).await };
-            finish(call, "the deadline passed before the append; it may still be made", appending).await?
-        };
-        let Some(tier) = &self.archive else {
-            self.idle.check_without_archive(call, &append.name).await?;
-            return attempt(append).await;
-        };
-        let attempts =
-            || self.idle.with_session(call, &append.name, (Intent::Change, Needed::Blocks), || attempt(append.clone()));
-        match attempts().await {
-            Err(error) if error.kind() == ErrorKind::Full => {
-                let (tenant, name) = (call.caller.tenant, append.name.clone());
-                let digests = self.blocks.digests(call.caller, handle, append.keys.iter().map(|key| &key[..]));
-                let bytes = digests
-                    .iter()
-                    .flat_map(|digest| self.blocks.inventory.located(digest))
-                    .map(|part| u64::from(part.len))
-                    .chain(append.tokens.iter().map(|tokens| 4 * tokens.ids.len() as u64))
-                    .sum();
-                let wanted = WantedSpace { tenant, name, bytes, was_refused: true };
-                if tier.lifecycle.departures.make_space(wanted, call.deadline.into_std()).await {
-                    attempts().await
-                } else {
-                    Err(error)
-                }
-            }
-            result => result,
-        }
     }
 
     /// Returns a session.
@@ -269,7 +220,8 @@ impl SessionApi {
     /// Returns the tier of each block of a session, or why it is missing.
     pub async fn session_manifest(&self, call: &ApiCall, request: v1::ManifestRequest) -> Result<v1::ManifestReply> {
         let (_, name) = named(request.name)?;
-        let (namespace, session) = self.record(call, &name).await?;
+        let since = revision_from_proto(&request.since_revision)?;
+        let (namespace, session) = self.record_since(call, &name, since).await?;
         if let Some(tier) = &self.archive {
             tier.find_blocks(&name, &session).await;
         }
@@ -294,22 +246,46 @@ impl SessionApi {
             }));
         }
         self.sessions.name_holders(&name, &session, &mut blocks);
-        Ok(v1::ManifestReply { blocks, total: session.blocks() })
+        Ok(v1::ManifestReply { blocks, total: session.blocks(), revision: session.revision().to_string() })
     }
 
     /// Returns token ids of a session.
     pub async fn session_tokens(&self, call: &ApiCall, request: v1::TokensRequest) -> Result<v1::TokensReply> {
         let (_, name) = named(request.name)?;
-        let (_, session) = self.record(call, &name).await?;
+        let since = revision_from_proto(&request.since_revision)?;
+        let (_, mut session) = self.record_since(call, &name, since).await?;
+        loop {
+            let reply = self.tokens_of(call, &session, request.first_token, request.count).await?;
+            if !reply.damaged {
+                return Ok(reply);
+            }
+            // Token ids that another client has just removed are no damage.
+            let (_, now) = self.record_since(call, &name, since).await?;
+            if now.continues(session.revision()) {
+                return Ok(reply);
+            }
+            session = now;
+        }
+    }
+
+    /// Returns a page of the token ids of one state of a session.
+    pub(super) async fn tokens_of(
+        &self,
+        call: &ApiCall,
+        session: &Session,
+        first: u64,
+        count: u32,
+    ) -> Result<v1::TokensReply> {
         let _turn = self.list_turns.acquire().await;
-        self.sessions.tokens.session_tokens(call.caller, &session, request.first_token, u64::from(request.count)).await
+        self.sessions.tokens.session_tokens(call.caller, session, first, count.into()).await
     }
 
     /// Creates a session that begins with the blocks of another one.
     pub async fn fork_session(&self, call: &ApiCall, request: v1::ForkSessionRequest) -> Result<v1::ForkSessionReply> {
         let (handle, parent) = named(request.from)?;
         let name = SessionName { namespace: handle.namespace, id: SessionId::new(&request.session_id)? };
-        let from = Some((parent.id, (!request.whole).then_some(request.at_block)));
+        let revision = self.sessions.required_revision(&request.if_revision)?;
+        let from = Some(ForkSource { id: parent.id, blocks: (!request.whole).then_some(request.at_block), revision });
         let created = self.open(call, handle, &name, Some(&Declared::default()), &from, false).await?;
         Ok(v1::ForkSessionReply { session: self.session_info(call, &name).await?, created })
     }
@@ -325,17 +301,39 @@ impl SessionApi {
         let tokens_per_block = u64::from(namespace.layout.tokens_per_block);
         let tokens = if request.keep_tokens { u64::MAX } else { request.blocks.saturating_mul(tokens_per_block) };
         let cut = SessionCut { blocks: Some(request.blocks), tokens };
-        if let Some(tier) = &self.archive {
-            tier.lifecycle.calls.before_truncation(&name, cut, call.deadline.into_std()).await?;
-        }
-        let truncate = SessionCommand::Truncate { name: name.clone(), weights_version: handle.weights_version, cut };
+        let required = self.sessions.required_revision(&request.if_revision)?;
+        let required = self.prepare_cut(call, &name, cut, required).await?;
         let needed = if request.blocks == 0 { Needed::Record } else { Needed::Blocks };
-        self.idle
-            .with_session(call, &name, (Intent::Change, needed), || {
-                self.sessions.change_with_pins(&name, truncate.clone())
-            })
-            .await?;
-        Ok(v1::TruncateSessionReply { session: self.session_info(call, &name).await? })
+        let truncate = || self.sessions.truncate_session(call.caller, &name, handle.weights_version, cut, required);
+        let session = match self.idle.with_session(call, &name, (Intent::Change, needed), truncate).await? {
+            Some(session) => Some(self.session_to_proto(&name, &session)),
+            None => self.session_info(call, &name).await?,
+        };
+        Ok(v1::TruncateSessionReply { session })
+    }
+
+    /// Keeps the archived copy of a damaged session before a cut. The session gets another uid from that, so this returns the revision
+    /// that the cut must require instead.
+    pub(super) async fn prepare_cut(
+        &self,
+        call: &ApiCall,
+        name: &SessionName,
+        cut: SessionCut,
+        required: Option<SessionRevision>,
+    ) -> Result<Option<SessionRevision>> {
+        let Some(tier) = &self.archive else { return Ok(required) };
+        let prepare = || tier.lifecycle.calls.before_truncation(name, cut, call.deadline.into_std());
+        let Some(required) = required else { return prepare().await.map(|()| None) };
+        let (_, before) = self.record(call, name).await?;
+        before.check_revision(&name.id, required)?;
+        prepare().await?;
+        let now = self.sessions.group.stored().get(name).cloned();
+        let is_same = |now: &Arc<Session>| {
+            SessionRevision { uid: required.uid, ..now.revision() } == required
+                && now.manifest == before.manifest
+                && now.token_blocks == before.token_blocks
+        };
+        Ok(Some(now.filter(is_same).map_or(required, |now| now.revision())))
     }
 
     /// Keeps the blocks of a session in a tier.
@@ -428,8 +426,16 @@ impl SessionApi {
         request: v1::DeleteSessionRequest,
     ) -> Result<v1::DeleteSessionReply> {
         let (_, name) = named(request.name)?;
+        let required = self.sessions.required_revision(&request.if_revision)?;
+        if required.is_some() && (request.only_uid != 0 || request.superseded || request.erase) {
+            return Err(Error::new(
+                ErrorKind::InvalidArgument,
+                "a deletion that requires a revision has no other option",
+            ));
+        }
         self.idle.check_without_archive(call, &name).await?;
-        if let Some(tier) = self.archive.as_ref().filter(|_| request.only_uid != 0 || request.superseded) {
+        let needs_record = request.only_uid != 0 || request.superseded || required.is_some();
+        if let Some(tier) = self.archive.as_ref().filter(|_| needs_record) {
             self.blocks.views.of_client(call.caller.tenant, name.namespace)?;
             tier.lifecycle.calls.bring_back(&name, Needed::Record, call.deadline.into_std()).await?;
         }
@@ -440,7 +446,9 @@ impl SessionApi {
         } else {
             let (removals, caller) = (Arc::clone(&self.removals), call.caller);
             let deleting = async move {
-                if request.erase {
+                if let Some(revision) = required {
+                    removals.delete_session_at(caller, &name, revision).await.map(|()| true)
+                } else if request.erase {
                     removals.erase_session(caller, &name).await
                 } else {
                     removals.delete_session(caller, &name).await
@@ -457,10 +465,26 @@ impl SessionApi {
     }
 
     /// Returns a session and its namespace, even if it is idle.
-    async fn record(&self, call: &ApiCall, name: &SessionName) -> Result<(Arc<NamespaceRecord>, Arc<Session>)> {
+    pub(super) async fn record(
+        &self,
+        call: &ApiCall,
+        name: &SessionName,
+    ) -> Result<(Arc<NamespaceRecord>, Arc<Session>)> {
         self.idle
             .with_session(call, name, (Intent::Read, Needed::Record), || self.sessions.session(call.caller, name))
             .await
+    }
+
+    /// As [`Self::record`], for a later page of a read.
+    async fn record_since(
+        &self,
+        call: &ApiCall,
+        name: &SessionName,
+        since: Option<SessionRevision>,
+    ) -> Result<(Arc<NamespaceRecord>, Arc<Session>)> {
+        let (namespace, session) = self.record(call, name).await?;
+        since.map_or(Ok(()), |since| session.check_continues(&name.id, since))?;
+        Ok((namespace, session))
     }
 
     async fn set(&self, call: &ApiCall, name: &SessionName, change: SessionChange) -> Result<()> {
@@ -471,13 +495,14 @@ impl SessionApi {
             .await
     }
 
-    fn session_to_proto(&self, name: &SessionName, s: &Session) -> v1::SessionInfo {
+    pub(super) fn session_to_proto(&self, name: &SessionName, s: &Session) -> v1::SessionInfo {
         let now_ms = self.blocks.clock.steady_unix_ms();
         let handle = s.handle(name.namespace);
         v1::SessionInfo {
             pinned: convert::tier_opt_to_proto(s.pinned),
             weights_current: self.blocks.views.is_current(handle),
             uid: s.uid,
+            revision: s.revision().to_string(),
             replicas: s.complete_replicas().map(|node| node.0).collect(),
             ..properties_to_proto(handle, ArchivedSession::of(&name.id, s), now_ms)
         }

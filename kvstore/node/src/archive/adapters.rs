@@ -76,7 +76,7 @@ impl ClusterLog for NodePorts {
     }
 
     async fn change(&self, command: SessionCommand) -> Result<SessionOutcome> {
-        match &command {
+        match command.without_condition() {
             SessionCommand::Erase { name, .. } | SessionCommand::Delete { name } if name.id.as_internal().is_none() => {
                 self.sessions.remove(&name.clone(), command).await
             }
@@ -203,8 +203,9 @@ impl SessionBlocks for NodePorts {
             handle: namespace.handle(),
             from_block,
             keys,
-            tokens,
+            tokens: Vec::from_iter(tokens),
             may_be_elsewhere: false,
+            edit: None,
         };
         self.sessions.append_session(Caller::node(namespace.tenant), append).await.map(drop)
     }

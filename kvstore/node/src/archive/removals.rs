@@ -37,6 +37,14 @@ const SAMPLED_OBJECTS: usize = 200;
 /// If a session has this many emptied branches, because the archive is down, further ones without a known copy are deleted at once.
 const MAX_EMPTIED: usize = 64;
 
+/// The state of the session whose branches are deleted.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Trunk {
+    Exists,
+    /// A session with its id is another one.
+    HasEnded,
+}
+
 /// Removes sessions and namespaces wherever they are stored. Every node has this, also one without an archive.
 pub struct Removals {
     blocks: Arc<BlockStore>,
@@ -75,6 +83,29 @@ impl Removals {
         self.delete_unchecked(&namespace, name).await
     }
 
+    /// Deletes a session if it has this revision. Its branches must stay otherwise, so they follow it.
+    pub(crate) async fn delete_session_at(
+        &self,
+        caller: Caller,
+        name: &SessionName,
+        revision: SessionRevision,
+    ) -> Result<()> {
+        let (namespace, session) = self.sessions.session(caller, name).await?;
+        session.check_revision(&name.id, revision)?;
+        let owns_namespace = is_owner(&namespace.name, &name.id);
+        if let Some(Lifecycle { deletions, ports, .. }) = self.lifecycle.as_deref().filter(|_| !owns_namespace) {
+            let place = ports.place(name)?;
+            deletions.check_no_better_copy(&place, deadline()).await?;
+            return deletions.delete_at(&place, revision, deadline()).await;
+        }
+        let delete = SessionCommand::Delete { name: name.clone() }.if_revision(name, Some(revision));
+        self.sessions.remove(name, delete).await?;
+        if owns_namespace {
+            return self.remove_namespace(namespace.tenant, namespace.id, true).await;
+        }
+        self.drop_branches(name, Trunk::HasEnded).await.map(drop)
+    }
+
     /// Deletes a session whatever the state of its copy, also in those namespaces of its tenant that only the archive
     /// has.
     pub(crate) async fn erase_session(&self, caller: Caller, name: &SessionName) -> Result<bool> {
@@ -98,19 +129,24 @@ impl Removals {
         if let Some(lifecycle) = &self.lifecycle {
             return lifecycle.deletions.delete(&lifecycle.ports.place(name)?, deadline()).await;
         }
-        let had_branches = self.drop_branches(name).await?;
+        let had_branches = self.drop_branches(name, Trunk::Exists).await?;
         let existed = self.sessions.drop_session(name).await?;
         // A client may have made another branch in the meantime.
-        Ok(self.drop_branches(name).await? || had_branches || existed)
+        Ok(self.drop_branches(name, Trunk::HasEnded).await? || had_branches || existed)
     }
 
     /// Deletes the branches of a session, and their own branches, in the cluster. Returns whether there were any.
-    async fn drop_branches(&self, name: &SessionName) -> Result<bool> {
+    async fn drop_branches(&self, name: &SessionName, trunk: Trunk) -> Result<bool> {
         self.group.consensus().barrier().await?;
         let mut all = vec![name.clone()];
         let mut searched = 0;
         while let Some(found) = all.get(searched).map(|name| branches::stored(&self.group.stored(), name)) {
-            all.extend(found.into_iter().map(|(name, _)| name));
+            let stays = |branch: &SessionName| {
+                searched == 0
+                    && trunk == Trunk::HasEnded
+                    && branches::is_of_successor(&self.group.stored(), name, &branch.id)
+            };
+            all.extend(found.into_iter().map(|(name, _)| name).filter(|branch| !stays(branch)));
             searched += 1;
         }
         // A branch goes before the session through which it was found, so a repeated call finds what a crash has left.
@@ -254,7 +290,7 @@ impl SessionExpiry for Removals {
         if owns_namespace {
             self.namespaces.remove(namespace.tenant, namespace.id).await
         } else {
-            self.drop_branches(name).await.map(drop)
+            self.drop_branches(name, Trunk::HasEnded).await.map(drop)
         }
     }
 }

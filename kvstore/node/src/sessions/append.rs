@@ -1,7 +1,9 @@
 //! Appends of clients. `kvkeep_cluster::sessions` stores the blocks on enough nodes before the session names them.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
-use kvkeep_cluster::sessions::append::{NewBlocks, append};
+use kvkeep_cluster::sessions::append::{Edit, NewBlocks, append};
 use kvkeep_core::session::text::AppendedTokens;
 use kvkeep_core::session::{Session, SessionName, SessionOutcome};
 use kvkeep_core::{Durability, Error, ErrorKind, Handle, Result};
@@ -9,6 +11,7 @@ use kvkeep_proto::v1;
 use kvkeep_store::{Caller, failpoint};
 
 use super::persistent::persist;
+use super::token_blocks::TextBlock;
 use super::{Sessions, unexpected_outcome};
 
 /// Blocks and token ids to append.
@@ -22,10 +25,21 @@ pub struct AppendRequest {
     pub from_block: u64,
     /// Keys of the blocks to append.
     pub keys: Vec<Bytes>,
-    /// Token ids to append, if there are any.
-    pub tokens: Option<AppendedTokens>,
+    /// Token ids to append, in consecutive pieces. Only an edit can have more than one.
+    pub tokens: Vec<AppendedTokens>,
     /// The client may have put the blocks on other nodes.
     pub may_be_elsewhere: bool,
+    /// `None`: a plain append.
+    pub edit: Option<Edit>,
+}
+
+/// The result of an append.
+#[derive(Debug)]
+pub struct AppendResult {
+    /// The reply, without a revision.
+    pub reply: v1::AppendSessionReply,
+    /// The session as an edit has left it.
+    pub edited: Option<Arc<Session>>,
 }
 
 impl Sessions {
@@ -34,56 +48,65 @@ impl Sessions {
     /// # Errors
     /// `Conflict` if the session does not have `from_block` blocks, or a block is not completely cached; `StaleWeights`;
     /// `UnknownSession`; `Full` or `Unavailable` if too few nodes store a copy.
-    pub async fn append_session(&self, caller: Caller, request: AppendRequest) -> Result<v1::AppendSessionReply> {
-        let AppendRequest { name, handle, from_block, keys, tokens, may_be_elsewhere } = &request;
+    pub async fn append_session(&self, caller: Caller, request: AppendRequest) -> Result<AppendResult> {
+        let AppendRequest { name, handle, from_block, keys, tokens, may_be_elsewhere, edit } = &request;
         self.namespaces.current_namespace(caller, *handle)?;
         let digests = self.blocks.digests(caller, *handle, keys.iter().map(|k| &k[..]));
-        let (_, session) = self.session(caller, name).await?;
+        let (_, mut session) = self.session(caller, name).await?;
+        let blocks_before = session.blocks();
+        if let Some(revision) = edit.as_ref().and_then(|edit| edit.revision) {
+            session.check_revision(&name.id, revision)?;
+        }
+        if let Some(cut) = edit.as_ref().and_then(|edit| edit.cut) {
+            session = Arc::new(session.shortened(&name.id, handle.weights_version, cut)?);
+        }
         if !session.names(*from_block, &digests) {
-            self.pins_allow(&session, digests.len()).await?;
+            self.pins_allow(&session, digests.len().saturating_sub((blocks_before - session.blocks()) as usize))
+                .await?;
             if let Some(remote) = &self.replicas.remote {
                 remote.gather(caller, *handle, *from_block, &digests, *may_be_elsewhere).await;
             }
         }
-        let tokens = tokens.as_ref().filter(|t| !t.ids.is_empty());
-        let is_repeated = match tokens {
-            Some(tokens) => {
-                session.names(*from_block, &digests) && self.has_returned_with(caller, &session, tokens).await?
-            }
-            None => false,
-        };
+        let pieces: Vec<_> = tokens.iter().filter(|t| !t.ids.is_empty()).collect();
+        let mut is_repeated = !pieces.is_empty() && session.names(*from_block, &digests);
+        for piece in &pieces {
+            is_repeated = is_repeated && self.has_returned_with(caller, &session, piece).await?;
+        }
         let from_block = &if is_repeated && digests.is_empty() { session.blocks() } else { *from_block };
-        let text = match tokens.filter(|_| !is_repeated) {
-            Some(_) if !self.replicas.has_disks() => {
+        let mut texts = Vec::new();
+        for piece in pieces.into_iter().filter(|_| !is_repeated) {
+            if !self.replicas.has_disks() {
                 let message = "token ids need an NVMe tier, and this node has none: append without token ids";
                 return Err(Error::new(ErrorKind::InvalidArgument, message));
             }
-            Some(tokens) => Some(self.tokens.text_block(caller, name.namespace, session.uid, tokens).await?),
-            None => None,
-        };
-        let text = &text;
+            texts.push(self.tokens.text_block(caller, name.namespace, session.uid, piece).await?);
+        }
+        let texts = &texts;
         let store_text = |durability| async move {
             failpoint::at("session.append.ready");
-            let Some(text) = text else { return Ok(None) };
-            match durability {
-                Durability::Durable => self.tokens.put_text(caller, text).await?,
-                _ => text.hand_over(&self.blocks, caller).await?,
+            for text in texts {
+                match durability {
+                    Durability::Durable => self.tokens.put_text(caller, text).await?,
+                    _ => text.hand_over(&self.blocks, caller).await?,
+                }
             }
-            Ok(Some(text.parts()))
+            Ok(TextBlock::parts(texts))
         };
-        let text_block = text.as_ref().map(|block| block.text);
         let new = NewBlocks {
             name,
             session: &session,
             handle: *handle,
             from_block: *from_block,
             digests: &digests,
-            text: text_block,
+            texts: &Vec::from_iter(texts.iter().map(|block| block.text)),
+            edit: edit.as_ref(),
         };
-        let SessionOutcome::Appended { blocks, tokens, repeated, copies } =
-            append(&self.replicas, new, store_text).await?
-        else {
-            return Err(unexpected_outcome());
+        let (blocks, tokens, repeated, copies, edited) = match append(&self.replicas, new, store_text).await? {
+            SessionOutcome::Appended { blocks, tokens, repeated, copies } => (blocks, tokens, repeated, copies, None),
+            SessionOutcome::Edited { session, repeated, copies } => {
+                (session.blocks(), session.tokens, repeated, copies, Some(session))
+            }
+            _ => return Err(unexpected_outcome()),
         };
         failpoint::at("session.append.applied");
         self.counters.session_appends.one();
@@ -97,7 +120,9 @@ impl Sessions {
             self.hints.apply_priority(name, &session, *from_block).await;
         }
         let (copies, wanted_copies) = (copies.into(), self.replicas.copies() as u32);
-        Ok(v1::AppendSessionReply { blocks, tokens, repeated: repeated || is_repeated, copies, wanted_copies })
+        let repeated = repeated || is_repeated;
+        let reply = v1::AppendSessionReply { blocks, tokens, repeated, copies, wanted_copies, ..Default::default() };
+        Ok(AppendResult { reply, edited })
     }
 
     /// Returns whether a session that has returned from the archive has these token ids. A return joins the token ids of its appends, so

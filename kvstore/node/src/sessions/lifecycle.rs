@@ -6,6 +6,7 @@ use std::sync::Arc;
 use kvkeep_core::catalogue::NamespaceRecord;
 use kvkeep_core::session::{
     Declared, Session, SessionChange, SessionCommand, SessionCut, SessionId, SessionName, SessionOutcome,
+    SessionRevision,
 };
 use kvkeep_core::{Durability, Error, ErrorKind, Handle, Result};
 use kvkeep_store::Caller;
@@ -17,6 +18,17 @@ use super::priority::NamedSession;
 use super::private::{is_owner, is_private};
 use super::{Sessions, branches, unexpected_outcome};
 use crate::tasks::cut_short;
+
+/// The session with whose blocks a new one begins.
+#[derive(Clone, Debug)]
+pub struct ForkSource {
+    /// Its id.
+    pub id: SessionId,
+    /// The number of its blocks that the new session gets. `None`: all.
+    pub blocks: Option<u64>,
+    /// It must have this revision.
+    pub revision: Option<SessionRevision>,
+}
 
 impl Sessions {
     /// Returns a session and its namespace.
@@ -46,9 +58,8 @@ impl Sessions {
         crate::tasks::spawn(change).await.map_err(|_| cut_short())?
     }
 
-    /// Opens a session, and returns whether it is new. With `from`, a new session begins with the blocks of another one: this
-    /// many, or all of them. `since` is the last departure before the caller has looked for it in the archive. `None`: it must look again.
-    /// Without `declared`, nobody asks to keep the session.
+    /// Opens a session, and returns whether it is new. `since` is the last departure before the caller has looked for it in the
+    /// archive. `None`: it must look again. Without `declared`, nobody asks to keep the session.
     ///
     /// # Errors
     /// `Conflict` if the session exists with other properties, `StaleWeights`, and errors of `SessionTable::apply`.
@@ -58,7 +69,7 @@ impl Sessions {
         handle: Handle,
         id: SessionId,
         declared: Option<Declared>,
-        from: Option<(SessionId, Option<u64>)>,
+        from: Option<ForkSource>,
         since: u64,
     ) -> Result<Option<bool>> {
         let namespace = self.namespaces.current_namespace(caller, handle)?;
@@ -69,13 +80,15 @@ impl Sessions {
             let message = "durable sessions need an NVMe tier, and this node has none";
             return Err(Error::new(ErrorKind::InvalidArgument, message));
         }
-        let is_branch = from.as_ref().is_some_and(|(parent, _)| branch_ids::is_branch_of(id.as_str(), parent.as_str()));
+        let is_branch = from.as_ref().is_some_and(|parent| branch_ids::is_branch_of(id.as_str(), parent.id.as_str()));
         if is_private(&namespace.name) && !is_owner(&namespace.name, &id) && !is_branch && id.as_internal().is_none() {
             let message = "the namespace of a private session has no other session, so it cannot be forked or renamed";
             return Err(Error::new(ErrorKind::InvalidArgument, message));
         }
         let tokens_per_block = u64::from(namespace.layout.tokens_per_block);
-        let from = from.map(|(id, blocks)| {
+        let required =
+            from.clone().map(|from| (SessionName { namespace: handle.namespace, id: from.id }, from.revision));
+        let from = from.map(|ForkSource { id, blocks, .. }| {
             let tokens = blocks.map_or(u64::MAX, |blocks| blocks.saturating_mul(tokens_per_block));
             (id, SessionCut { blocks, tokens })
         });
@@ -89,7 +102,11 @@ impl Sessions {
             true => SessionCommand::OpenImplicit { name: name.clone(), tenant, weights_version, uid },
             false => SessionCommand::Open { name: name.clone(), tenant, weights_version, uid, declared, from },
         };
-        let created = match self.group.change(&open.entering_since(since)).await? {
+        let mut open = open.entering_since(since);
+        if let Some((parent, revision)) = required {
+            open = open.if_revision(&parent, revision);
+        }
+        let created = match self.group.change(&open).await? {
             SessionOutcome::Opened { created } => created,
             SessionOutcome::Moved => return Ok(None),
             _ => return Err(unexpected_outcome()),

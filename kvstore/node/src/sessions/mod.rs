@@ -7,7 +7,7 @@
 //! garbage collection  mark the blocks of all sessions -> release blocks without a mark that only sessions needed
 //! ```
 //! Read `machine` (the state machine) and `group` (requests to it) first. [`Sessions`] opens, changes and drops sessions (`lifecycle`,
-//! `append`, `manifest`), also in the background (`maintenance`, `orphans`). It has these parts:
+//! `append`, `edits`, `manifest`), also in the background (`maintenance`, `orphans`). It has these parts:
 //!
 //! | part | files | job |
 //! |---|---|---|
@@ -28,6 +28,7 @@
 mod append;
 mod branches;
 mod due;
+pub(crate) mod edits;
 mod erasures;
 mod fsck;
 mod gc;
@@ -69,7 +70,8 @@ use pins::Pins;
 use priority::SessionHints;
 use token_blocks::TokenStore;
 
-pub use append::AppendRequest;
+pub use append::{AppendRequest, AppendResult};
+pub use lifecycle::ForkSource;
 pub(crate) use maintenance::SessionExpiry;
 pub(crate) use private::is_private;
 pub use replicate::Replicas;
@@ -84,6 +86,7 @@ pub struct Sessions {
     pub(crate) checks: Arc<SessionChecks>,
     pub(crate) erasures: Arc<Erasures>,
     pub(crate) implicit: Arc<ImplicitSessions>,
+    pub(crate) save_turns: edits::SaveTurns,
     pins: Pins,
     blocks: Arc<BlockStore>,
     catalogue: Arc<Registry>,
@@ -117,6 +120,7 @@ impl Sessions {
             hints: SessionHints::new(&group, blocks, config.policy_clock),
             checks: SessionChecks::new(&group, blocks, catalogue, &replicas, cluster, counters, has_archive),
             implicit: ImplicitSessions::new(config, &group, &replicas),
+            save_turns: edits::SaveTurns::default(),
             pins: Pins::new(&group, blocks),
             erasures: Arc::clone(&replicas.erasures),
             group,

@@ -46,9 +46,12 @@ pub(super) struct TextBlock {
 }
 
 impl TextBlock {
-    /// The part of the block.
-    pub(super) fn parts(&self) -> PartList {
-        PartList { handle: self.handle, ids: vec![part_of(self.text.digest)] }
+    /// The parts of the blocks of one append. `None`: it has none.
+    pub(super) fn parts(blocks: &[Self]) -> Option<PartList> {
+        Some(PartList {
+            handle: blocks.first()?.handle,
+            ids: blocks.iter().map(|block| part_of(block.text.digest)).collect(),
+        })
     }
 
     /// Stores the block in DRAM, until other nodes have copied it. If that fails, they do not acknowledge the append.
@@ -198,7 +201,8 @@ impl TokenStore {
     ) -> Result<v1::TokensReply> {
         let most = if count == 0 { MAX_TOKENS_REPLY } else { count.min(MAX_TOKENS_REPLY) };
         let end = first.saturating_add(most).min(session.tokens);
-        let mut reply = v1::TokensReply { total: session.tokens, ..Default::default() };
+        let mut reply =
+            v1::TokensReply { total: session.tokens, revision: session.revision().to_string(), ..Default::default() };
         if first >= end {
             return Ok(reply);
         }

@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use kvkeep_core::session::text::{AppendedTokens, Content};
 use kvkeep_core::{Error, ErrorKind, Result};
 use kvkeep_proto::v1::{self, ContentPart};
 
@@ -50,17 +51,33 @@ pub async fn append_in_steps<E: From<Error>, F: Future<Output = Result<v1::Appen
     let mut all = Appended { repeated: true, ..Appended::default() };
     for step in append.steps(max_keys)? {
         let request = v1::AppendSessionRequest {
-            from_block: append.from_block + step.keys.start as u64,
+            from_block: append.from_block.saturating_add(step.keys.start as u64),
             keys: append.keys[step.keys].to_vec(),
-            from_token: append.from_token + step.tokens.start as u64,
+            from_token: append.from_token.saturating_add(step.tokens.start as u64),
             token_ids: append.token_ids[step.tokens].to_vec(),
             content: append.content[step.content].to_vec(),
             ..Default::default()
         };
-        let v1::AppendSessionReply { blocks, tokens, repeated, copies, wanted_copies } = send(request).await?;
+        let v1::AppendSessionReply { blocks, tokens, repeated, copies, wanted_copies, .. } = send(request).await?;
         all = Appended { blocks, tokens, repeated: all.repeated && repeated, copies, wanted_copies };
     }
     Ok(all)
+}
+
+/// Returns whether an append is within the limits of one call.
+pub fn is_one_step(append: &Append, max_keys: usize) -> Result<bool> {
+    Ok(append.steps(max_keys)?.len() == 1)
+}
+
+/// Splits the token ids of an append as [`append_in_steps`] does.
+pub fn token_pieces(append: &Append) -> Result<Vec<AppendedTokens>> {
+    let content = |c: &ContentPart| Content { first: c.first_token, tokens: c.tokens, id: c.content_id.to_vec() };
+    let piece = |step: Step| AppendedTokens {
+        first: append.from_token.saturating_add(step.tokens.start as u64),
+        ids: append.token_ids[step.tokens].to_vec(),
+        content: append.content[step.content].iter().map(content).collect(),
+    };
+    Ok(append.steps(append.keys.len())?.into_iter().filter(|step| !step.tokens.is_empty()).map(piece).collect())
 }
 
 /// The data of one call.

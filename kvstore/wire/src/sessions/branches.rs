@@ -1,6 +1,6 @@
 //! The former branches of a session: which of them are duplicates, and which one is dropped if there are too many.
 
-use kvkeep_core::ErrorKind;
+use kvkeep_core::{Digest, ErrorKind};
 
 use super::info::{ManifestBlock, SessionInfo};
 use super::port::SavePort;
@@ -12,13 +12,53 @@ pub const MAX_BRANCHES: usize = 8;
 /// This many of the newest branches are never dropped.
 const NEWEST_KEPT: usize = 3;
 /// A branch that is still open after this many milliseconds belongs to a client that has crashed.
-pub(super) const MAX_PENDING_MS: u64 = 300_000;
+pub const MAX_PENDING_MS: u64 = 300_000;
 
 /// A session with its token ids.
-pub(super) struct Transcript {
-    pub(super) info: SessionInfo,
+pub struct Transcript {
+    /// The session.
+    pub info: SessionInfo,
     /// Fewer than the session has if some are lost.
-    pub(super) ids: Vec<u32>,
+    pub ids: Vec<u32>,
+}
+
+/// The branches that were deleted after a save.
+#[derive(Debug, Default)]
+pub struct PrunedBranches {
+    /// The session or another branch has their content.
+    duplicates: Vec<SessionInfo>,
+    /// The session had too many.
+    pub dropped: Vec<SessionInfo>,
+}
+
+impl PrunedBranches {
+    fn all(&self) -> impl Iterator<Item = &SessionInfo> {
+        self.duplicates.iter().chain(&self.dropped)
+    }
+
+    /// Whether this branch is among them.
+    pub fn contains(&self, id: &str) -> bool {
+        self.all().any(|branch| branch.id == id)
+    }
+}
+
+/// Prunes the branches after a save that has given the session the state `current`, with these blocks. `continues_from`: the number
+/// of token ids that the session had, if the save has only added some. If it has changed again, this is left to the later save.
+pub async fn prune_branches<P: SavePort>(
+    sessions: &P,
+    (current, digests): (&Transcript, impl Iterator<Item = Digest>),
+    continues_from: Option<u64>,
+) -> Result<PrunedBranches, P::Error> {
+    let branches = BranchList::read(sessions, &current.info).await?;
+    if !branches.needs_pruning(continues_from, &current.info) || has_changed(sessions, &current.info).await? {
+        return Ok(PrunedBranches::default());
+    }
+    branches.prune(sessions, (current, &Vec::from_iter(digests))).await
+}
+
+/// Whether a session has other blocks or token ids than before.
+pub(super) async fn has_changed<P: SavePort>(sessions: &P, before: &SessionInfo) -> Result<bool, P::Error> {
+    Ok(!sessions.get(&before.id).await?.revision().has_content_of(before.revision()))
 }
 
 impl Transcript {
@@ -68,7 +108,9 @@ impl BranchList {
     }
 
     /// Whether [`Self::prune`] can have work after appends have taken the session from `from_token` token ids to those of `now`.
-    pub(super) fn needs_pruning(&self, from_token: u64, now: &SessionInfo) -> bool {
+    /// `None`: the save was another change.
+    pub(super) fn needs_pruning(&self, from_token: Option<u64>, now: &SessionInfo) -> bool {
+        let Some(from_token) = from_token else { return !self.all.is_empty() };
         let may_be_duplicate = |branch: &SessionInfo| {
             branch.state == SessionState::Open
                 || branch.is_damaged()
@@ -78,13 +120,13 @@ impl BranchList {
         self.has_pending() || unpinned().count() > MAX_BRANCHES || unpinned().any(may_be_duplicate)
     }
 
-    /// Deletes the branches that the session or another branch continues, and then those beyond [`MAX_BRANCHES`]. Returns both.
+    /// Deletes the branches that the session or another branch continues, and then those beyond [`MAX_BRANCHES`].
     /// The session must have had the state `current`, with these blocks, when the list was read.
     pub(super) async fn prune<P: SavePort>(
         &self,
         sessions: &P,
-        (current, current_blocks): (&Transcript, &[ManifestBlock]),
-    ) -> Result<(Vec<SessionInfo>, Vec<SessionInfo>), P::Error> {
+        (current, current_blocks): (&Transcript, &[Digest]),
+    ) -> Result<PrunedBranches, P::Error> {
         let mut kept = Vec::new();
         for info in &self.all {
             let tokens = if_exists::<P, _>(sessions.token_ids(&info.id).await)?;
@@ -118,7 +160,12 @@ impl BranchList {
                 dropped.push(branch);
             }
         }
-        Ok((duplicates, dropped))
+        let pruned = PrunedBranches { duplicates, dropped };
+        // A deletion resets the priority of the blocks that the branch shares with the session.
+        if current.info.priority != 0 && pruned.all().any(|info| info.priority != 0) {
+            sessions.set_priority(&current.info.id, current.info.priority).await?;
+        }
+        Ok(pruned)
     }
 }
 
@@ -135,7 +182,7 @@ async fn try_to_delete<P: SavePort>(sessions: &P, branch: &SessionInfo, supersed
 async fn has_blocks_of<P: SavePort>(
     sessions: &P,
     other: &Transcript,
-    known: Option<&[ManifestBlock]>,
+    known: Option<&[Digest]>,
     branch: &Transcript,
 ) -> Result<bool, P::Error> {
     if branch.usable_blocks() == 0 {
@@ -143,7 +190,7 @@ async fn has_blocks_of<P: SavePort>(
     }
     let digests = |blocks: &[ManifestBlock]| blocks.iter().map(|block| block.digest).collect::<Vec<_>>();
     let theirs = match known {
-        Some(blocks) => digests(blocks),
+        Some(known) => known.to_vec(),
         None => digests(&sessions.manifest(&other.info.id).await?),
     };
     let ours = sessions.manifest(&branch.info.id).await?;
@@ -167,7 +214,7 @@ fn least_valuable(current: &[u32], branches: &[&[u32]]) -> usize {
 }
 
 /// Returns the length of the beginning that two lists have in common.
-pub(super) fn common_length<T: PartialEq>(a: &[T], b: &[T]) -> usize {
+pub fn common_length<T: PartialEq>(a: &[T], b: &[T]) -> usize {
     a.iter().zip(b).take_while(|(a, b)| a == b).count()
 }
 

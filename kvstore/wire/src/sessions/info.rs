@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use kvkeep_core::session::SessionRevision;
 use kvkeep_core::{Digest, Durability, Handle, MissReason, PartStatus, Result, Tier};
 use kvkeep_proto::v1;
 
@@ -68,10 +69,26 @@ impl SessionInfo {
         SessionKind::of(self.durability, &self.attributes)
     }
 
+    /// Names this state of the session.
+    pub fn revision(&self) -> SessionRevision {
+        let Self { uid, changed_unix_ms: changed_ms, appends, blocks, tokens, .. } = *self;
+        SessionRevision { uid, changed_ms, appends, blocks, tokens }
+    }
+
     /// Whether the session has durable blocks or token ids, and no node has all of them.
     pub fn is_damaged(&self) -> bool {
         self.replicas.is_empty() && (self.tokens > 0 || self.durability == Durability::Durable && self.blocks > 0)
     }
+}
+
+/// Reads a revision in a message. `None`: the field is empty.
+pub fn revision_from_proto(text: &str) -> Result<Option<SessionRevision>> {
+    (!text.is_empty()).then(|| text.parse()).transpose()
+}
+
+/// Returns the text for a revision in a message.
+pub fn revision_to_proto(revision: Option<SessionRevision>) -> String {
+    revision.map(|revision| revision.to_string()).unwrap_or_default()
 }
 
 /// Reads the session in a reply. `None`: it has none.
@@ -102,6 +119,48 @@ pub fn session_from_proto(info: Option<v1::SessionInfo>) -> Result<Option<Sessio
         uid: info.uid,
         replicas: info.replicas,
     }))
+}
+
+/// Returns the message from which [`session_from_proto`] has read a session.
+pub fn session_to_proto(info: &SessionInfo) -> v1::SessionInfo {
+    let SessionInfo {
+        blocks,
+        tokens,
+        priority,
+        finished,
+        created_unix_ms,
+        changed_unix_ms,
+        appends,
+        weights_current,
+        uid,
+        ..
+    } = *info;
+    let parent = info.parent.clone();
+    v1::SessionInfo {
+        name: Some(v1::SessionName {
+            handle: Some(convert::handle_to_proto(info.handle)),
+            session_id: info.id.clone(),
+        }),
+        state: convert::session_state_to_proto(info.state),
+        durability: convert::durability_to_proto(info.durability),
+        blocks,
+        tokens,
+        ttl_ms: info.ttl.map_or(0, convert::long_millis_to_proto),
+        expires_in_ms: info.expires_in.map_or(0, convert::long_millis_to_proto),
+        priority,
+        attributes: info.attributes.clone().into_iter().collect(),
+        parent_blocks: parent.as_ref().map_or(0, |parent| parent.blocks),
+        parent_id: parent.map(|parent| parent.id).unwrap_or_default(),
+        pinned: convert::tier_opt_to_proto(info.pinned),
+        finished,
+        created_unix_ms,
+        changed_unix_ms,
+        appends,
+        weights_current,
+        uid,
+        replicas: info.replicas.clone(),
+        revision: info.revision().to_string(),
+    }
 }
 
 /// A block of a session.

@@ -1,6 +1,7 @@
-//! Saving a conversation. The SDK does it with calls that servers of every release have, and the server for clients without the SDK.
+//! What the SDK and the server share about sessions.
 //!
-//! `save` has the steps, `branches` prunes the former conversations, and `port` lists what both need from their side.
+//! A server saves a conversation in one change. Where a node is too old for that, `save` does it in steps that every release has.
+//! `branches` prunes the former conversations in both cases, and `port` lists the calls that they need.
 
 mod append;
 mod branches;
@@ -8,8 +9,16 @@ mod info;
 mod port;
 mod save;
 
-pub use append::{Append, Appended, append_in_steps};
-pub use branches::{MAX_BRANCHES, branches_among};
-pub use info::{ForkOrigin, ManifestBlock, SessionInfo, block_from_proto, session_from_proto};
+pub use append::{Append, Appended, append_in_steps, is_one_step, token_pieces};
+pub use branches::{
+    MAX_BRANCHES, MAX_PENDING_MS, PrunedBranches, Transcript, branches_among, common_length, prune_branches,
+};
+pub use info::{
+    ForkOrigin, ManifestBlock, SessionInfo, block_from_proto, revision_from_proto, revision_to_proto,
+    session_from_proto, session_to_proto,
+};
 pub use port::SavePort;
 pub use save::{Conversation, Saved, save};
+
+/// The feature of a server whose reads return revisions, and whose changes can require them.
+pub const REVISIONS_FEATURE: &str = "revisions";

@@ -1,4 +1,4 @@
-//! Makes a session follow a conversation of which the caller has the whole history.
+//! Makes a session follow a conversation in several steps, where a node is too old to do it in one. Readers can see each step.
 //!
 //! ```text
 //! it continues the session   append ──> verify ──> prune the branches
@@ -14,7 +14,7 @@ use bytes::Bytes;
 use kvkeep_core::{Durability, Error, ErrorKind};
 
 use super::append::{Append, Appended};
-use super::branches::{BranchList, MAX_PENDING_MS, Transcript, common_length, if_exists};
+use super::branches::{BranchList, MAX_PENDING_MS, Transcript, common_length, has_changed, if_exists};
 use super::info::{ManifestBlock, SessionInfo};
 use super::port::SavePort;
 use crate::branch_ids;
@@ -42,22 +42,51 @@ impl Conversation {
     pub fn new(token_ids: Vec<u32>, keys: Vec<Bytes>, tokens_per_block: u32) -> Self {
         Self { token_ids, keys, tokens_per_block }
     }
+
+    /// Fails if it has more blocks than its token ids fill.
+    pub fn check(&self) -> Result<(), Error> {
+        if self
+            .token_ids
+            .len()
+            .checked_div(self.tokens_per_block as usize)
+            .is_some_and(|blocks| blocks >= self.keys.len())
+        {
+            return Ok(());
+        }
+        Err(Error::new(ErrorKind::InvalidArgument, "a conversation needs the token ids of all its blocks")
+            .with("token_ids", self.token_ids.len())
+            .with("keys", self.keys.len())
+            .with("tokens_per_block", self.tokens_per_block))
+    }
 }
 
 /// The result of a save.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Saved {
-    /// The session afterwards. It has another conversation if another client has saved one at the same time.
+    /// The session as this save has left it. With servers up to 0.5, it can include later changes of other clients.
     pub session: SessionInfo,
     /// The result of the last append, with the number of copies.
     pub appended: Appended,
-    /// Number of blocks at the end that were left out, because the first of them is not stored on this node.
+    /// Number of blocks at the end that were left out, because the server lacks the first of them.
     pub missing_blocks: u64,
     /// The id of the new branch with the former conversation, if there is one.
     pub branch: Option<String>,
     /// The branches that were deleted because the session had too many.
     pub dropped: Vec<SessionInfo>,
+}
+
+impl Saved {
+    /// Returns the result of a save.
+    pub fn new(
+        session: SessionInfo,
+        appended: Appended,
+        missing_blocks: u64,
+        branch: Option<String>,
+        dropped: Vec<SessionInfo>,
+    ) -> Self {
+        Self { session, appended, missing_blocks, branch, dropped }
+    }
 }
 
 /// The next change that a session needs for a conversation.
@@ -91,13 +120,7 @@ pub async fn save<P: SavePort>(
 ) -> Result<Saved, P::Error> {
     let Conversation { token_ids: ids, keys, tokens_per_block } = conversation;
     let tokens_per_block = *tokens_per_block as usize;
-    if ids.len().checked_div(tokens_per_block).is_none_or(|blocks| blocks < keys.len()) {
-        return Err(Error::new(ErrorKind::InvalidArgument, "a conversation needs the token ids of all its blocks")
-            .with("token_ids", ids.len())
-            .with("keys", keys.len())
-            .with("tokens_per_block", tokens_per_block)
-            .into());
-    }
+    conversation.check()?;
     let mut info = sessions.open(id).await?;
     let continues_from = Some(info.tokens).filter(|tokens| *tokens < ids.len() as u64);
     let mut saving =
@@ -253,27 +276,21 @@ impl<P: SavePort> Saving<'_, P> {
         current: &Transcript,
         blocks: &[ManifestBlock],
     ) -> Result<Option<Vec<SessionInfo>>, P::Error> {
-        let Self { sessions, id, .. } = *self;
+        let sessions = self.sessions;
         let mut branches = BranchList::read(sessions, &current.info).await?;
         if branches.has_pending() {
             let own = self.fork().await?;
             branches.all.insert(0, sessions.close(&own).await?);
         }
-        // Only an append makes a session longer, so these four values identify what it has.
-        let state = |info: &SessionInfo| (info.uid, info.appends, info.blocks, info.tokens);
-        if state(&sessions.get(id).await?) != state(&current.info) {
+        if has_changed(sessions, &current.info).await? {
             return Ok(None);
         }
-        if self.continues_from.is_some_and(|from_token| !branches.needs_pruning(from_token, &current.info)) {
+        if !branches.needs_pruning(self.continues_from, &current.info) {
             return Ok(Some(Vec::new()));
         }
-        let (duplicates, dropped) = branches.prune(sessions, (current, blocks)).await?;
-        let deleted = || duplicates.iter().chain(&dropped);
-        self.branch.take_if(|branch| deleted().any(|info| info.id == *branch));
-        // A deletion resets the priority of the blocks that the branch shares with the session.
-        if current.info.priority != 0 && deleted().any(|info| info.priority != 0) {
-            sessions.set_priority(id, current.info.priority).await?;
-        }
-        Ok(Some(dropped))
+        let digests: Vec<_> = blocks.iter().map(|block| block.digest).collect();
+        let pruned = branches.prune(sessions, (current, &digests)).await?;
+        self.branch.take_if(|branch| pruned.contains(branch));
+        Ok(Some(pruned.dropped))
     }
 }

@@ -8,3 +8,5 @@ class Appended(tuple[int, int, bool]):
     """Number of nodes that have all durable blocks and token ids of the session. 0: it has none."""
     wanted_copies: int
     """The setting `cluster.copies`, or 1 without a cluster."""
+    revision: str | None
+    """The revision that the append has given the session, if it required one."""

@@ -1062,6 +1062,9 @@ class SessionInfo:
     @property
     def uid(self) -> int: ...
     @property
+    def revision(self) -> str:
+        """Names this state of the session, for the arguments `revision` and `if_revision` of later calls."""
+    @property
     def replicas(self) -> list[int]:
         """Numbers of the nodes that have all its durable blocks and token ids."""
 
@@ -1119,6 +1122,9 @@ class Restored:
     def lease_id(self) -> int | None: ...
     @property
     def is_whole(self) -> bool: ...
+    @property
+    def revision(self) -> str | None:
+        """Of the state that was loaded. None while the session is returning from the archive, or from a server up to 0.5."""
 
 @final
 class Tokens:
@@ -1133,12 +1139,17 @@ class Tokens:
     def damaged(self) -> bool: ...
     @property
     def total(self) -> int: ...
+    @property
+    def revision(self) -> str | None:
+        """Of the state that was read. None from a server up to 0.5."""
 
 @final
 class Sessions:
     """Sessions are conversations, documents and agents. Put the blocks first, then append them to the session.
 
-    These calls use gRPC and raise `Error` if the server is unreachable.
+    These calls use gRPC and raise `Error` if the server is unreachable. Each takes effect at one moment. A read with `revision` returns
+    that state as long as the session has only grown since, and a change with `if_revision` is made only if the session has not changed
+    at all. Both raise `conflict` otherwise.
     """
 
     def open(
@@ -1176,6 +1187,7 @@ class Sessions:
         token_ids: Sequence[int] | Buffer = (),
         from_token: int = 0,
         content: Sequence[tuple[int, int, bytes]] = (),
+        if_revision: str | None = None,
         call: Call | None = None,
     ) -> Appended:
         """Appends blocks and token ids. `from_block` and `from_token` are the expected lengths; other lengths raise
@@ -1191,6 +1203,7 @@ class Sessions:
         durability: SessionDurability | None = None,
         replace: bool = False,
         implicit: bool = False,
+        if_revision: str | None = None,
         call: Call | None = None,
     ) -> Saved:
         """Stores a whole conversation: all its token ids, and the keys of its first blocks. Opens the session, and appends what it
@@ -1215,21 +1228,25 @@ class Sessions:
         call: Call | None = None,
     ) -> builtins.list[SessionInfo]:
         """Idle sessions follow the others, and are read from the archive. `active_only` leaves them out."""
-    def keys(self, id: str, *, call: Call | None = None) -> builtins.list[bytes | None]:
+    def keys(self, id: str, *, revision: str | None = None, call: Call | None = None) -> builtins.list[bytes | None]:
         """Keys of its blocks. None for blocks that are not cached on this node."""
     def restore(
         self, id: str, *, tier: Tier = "dram", lease: Time | None = None, call: Call | None = None
     ) -> Restored:
         """Loads the blocks of a session into a tier. At the deadline of the call, it returns with the blocks that were
         loaded."""
-    def tokens(self, id: str, first: int = 0, count: int | None = None, *, call: Call | None = None) -> Tokens:
+    def tokens(
+        self, id: str, first: int = 0, count: int | None = None, *, revision: str | None = None, call: Call | None = None
+    ) -> Tokens:
         """Token ids from `first` on. `count` None: all."""
     def fork(
-        self, id: str, to: str, at_block: int | None = None, *, call: Call | None = None
+        self, id: str, to: str, at_block: int | None = None, *, if_revision: str | None = None, call: Call | None = None
     ) -> tuple[SessionInfo, bool]:
         """Creates the session `to` with the first `at_block` blocks of another one (None: all). Returns it and whether it was
         created."""
-    def truncate(self, id: str, blocks: int, *, keep_tokens: bool = False, call: Call | None = None) -> SessionInfo:
+    def truncate(
+        self, id: str, blocks: int, *, keep_tokens: bool = False, if_revision: str | None = None, call: Call | None = None
+    ) -> SessionInfo:
         """Shortens a session to this number of blocks."""
     def pin(self, id: str, tier: Tier = "dram", *, call: Call | None = None) -> SessionInfo:
         """Keeps the blocks of a session in a tier."""
@@ -1247,5 +1264,5 @@ class Sessions:
         """Passes to the eviction policy what you expect of a session. Except for `priority`, the session need not be stored, if a
         recent request has named it. Returns the number of blocks to which this applies."""
     def close(self, id: str, *, call: Call | None = None) -> SessionInfo: ...
-    def delete(self, id: str, *, call: Call | None = None) -> bool:
+    def delete(self, id: str, *, if_revision: str | None = None, call: Call | None = None) -> bool:
         """Deletes a session with its branches. Returns whether it existed."""

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use kvkeep_client as sdk;
+use kvkeep_client::sessions::SessionRevision;
 use kvkeep_core::Tier;
 use kvkeep_core::ids::LeaseId;
 use pyo3::prelude::*;
@@ -29,12 +30,14 @@ pub(crate) struct SessionInfo {
     weights_current: bool,
     uid: u64,
     replicas: Vec<u64>,
+    revision: String,
 }
 
 impl From<sdk::SessionInfo> for SessionInfo {
     fn from(info: sdk::SessionInfo) -> Self {
         Self {
             durability: info.kind().word(),
+            revision: info.revision().to_string(),
             id: info.id,
             state: info.state.word(),
             blocks: info.blocks,
@@ -63,12 +66,21 @@ impl SessionInfo {
     }
 }
 
+fn text_of(revision: Option<SessionRevision>) -> Option<String> {
+    revision.map(|revision| revision.to_string())
+}
+
 /// Returns the result of an append as a `kvkeep.Appended`.
-pub(crate) fn appended(py: Python<'_>, result: sdk::sessions::Appended) -> PyResult<Py<PyAny>> {
+pub(crate) fn appended(
+    py: Python<'_>,
+    result: sdk::sessions::Appended,
+    revision: Option<SessionRevision>,
+) -> PyResult<Py<PyAny>> {
     let class = py.import("kvkeep._appended")?.getattr("Appended")?;
     let tuple = class.call1(((result.blocks, result.tokens, result.repeated),))?;
     tuple.setattr("copies", result.copies)?;
     tuple.setattr("wanted_copies", result.wanted_copies)?;
+    tuple.setattr("revision", text_of(revision))?;
     Ok(tuple.unbind())
 }
 
@@ -86,7 +98,7 @@ impl Saved {
     pub(crate) fn new(py: Python<'_>, saved: sdk::sessions::Saved) -> PyResult<Self> {
         Ok(Self {
             session: saved.session.into(),
-            appended: appended(py, saved.appended)?,
+            appended: appended(py, saved.appended, None)?,
             missing_blocks: saved.missing_blocks,
             branch: saved.branch,
             dropped: saved.dropped.into_iter().map(SessionInfo::from).collect(),
@@ -116,11 +128,13 @@ pub(crate) struct Restored {
     late: bool,
     lease_id: Option<u64>,
     is_whole: bool,
+    revision: Option<String>,
 }
 
-impl From<sdk::sessions::Restored> for Restored {
-    fn from(restored: sdk::sessions::Restored) -> Self {
+impl From<(sdk::sessions::Restored, Option<SessionRevision>)> for Restored {
+    fn from((restored, revision): (sdk::sessions::Restored, Option<SessionRevision>)) -> Self {
         Self {
+            revision: text_of(revision),
             is_whole: restored.is_whole(),
             blocks: restored.progress.blocks,
             total_blocks: restored.progress.total_blocks,
@@ -151,11 +165,18 @@ pub(crate) struct Tokens {
     content: Vec<(u64, u32, Vec<u8>)>,
     damaged: bool,
     total: u64,
+    revision: Option<String>,
 }
 
-impl From<sdk::sessions::Tokens> for Tokens {
-    fn from(tokens: sdk::sessions::Tokens) -> Self {
+impl From<(sdk::sessions::Tokens, Option<SessionRevision>)> for Tokens {
+    fn from((tokens, revision): (sdk::sessions::Tokens, Option<SessionRevision>)) -> Self {
         let content = tokens.content.into_iter().map(|c| (c.first_token, c.tokens, c.content_id.into()));
-        Self { ids: tokens.ids, content: content.collect(), damaged: tokens.damaged, total: tokens.total }
+        Self {
+            ids: tokens.ids,
+            content: content.collect(),
+            damaged: tokens.damaged,
+            total: tokens.total,
+            revision: text_of(revision),
+        }
     }
 }

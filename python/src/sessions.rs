@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use kvkeep_client::sessions::{
     Append, ContentPart, Conversation, ForkOrigin, ListSessions, OpenSession, Restore, SaveOptions, SessionKind,
+    SessionRevision,
 };
 use kvkeep_client::{self as sdk, SessionHint, SessionState};
 use pyo3::exceptions::PyValueError;
@@ -12,6 +13,7 @@ use pyo3::types::PyBytes;
 
 use crate::args::{self, Call, opt_seconds, seconds};
 use crate::buffer::ids;
+use crate::error::raise_core;
 use crate::namespace::Namespace;
 use crate::session_info::{Restored, Saved, SessionInfo, Tokens, appended};
 use crate::text::opt_time;
@@ -26,6 +28,10 @@ fn state(value: &str) -> PyResult<SessionState> {
 
 fn kind(durability: Option<&str>) -> PyResult<Option<SessionKind>> {
     durability.map(|value| args::word(value, SessionKind::ALL, SessionKind::word)).transpose()
+}
+
+fn parsed(revision: Option<&str>) -> PyResult<Option<SessionRevision>> {
+    revision.map(str::parse).transpose().map_err(raise_core)
 }
 
 #[pymethods]
@@ -76,7 +82,8 @@ impl Sessions {
     }
 
     #[pyo3(signature = (
-        id, keys = None, *, key_len = None, from_block, token_ids = None, from_token = 0, content = Vec::new(), call = None,
+        id, keys = None, *, key_len = None, from_block, token_ids = None, from_token = 0, content = Vec::new(),
+        if_revision = None, call = None,
     ))]
     fn append(
         &self,
@@ -88,6 +95,7 @@ impl Sessions {
         token_ids: Option<&Bound<'_, PyAny>>,
         from_token: u64,
         content: Vec<(u64, u32, Vec<u8>)>,
+        if_revision: Option<&str>,
         call: Option<&Call>,
     ) -> PyResult<Py<PyAny>> {
         let content = content.into_iter().map(|(first_token, tokens, content_id)| ContentPart {
@@ -102,11 +110,22 @@ impl Sessions {
             token_ids: token_ids.map(ids).transpose()?.unwrap_or_default(),
             content: content.collect(),
         };
-        let all = self.0.get().run(call, async move |ns, call| ns.sessions().append(&id, &append, &call).await)?;
-        appended(py, all)
+        let required = parsed(if_revision)?;
+        let (all, revision) = self.0.get().run(call, async move |ns, call| match required {
+            Some(required) => ns
+                .sessions()
+                .at(&id, required)
+                .append(&append, &call)
+                .await
+                .map(|(all, revision)| (all, Some(revision))),
+            None => ns.sessions().append(&id, &append, &call).await.map(|all| (all, None)),
+        })?;
+        appended(py, all, revision)
     }
 
-    #[pyo3(signature = (id, token_ids, keys = None, *, key_len = None, durability = None, replace = false, implicit = false, call = None))]
+    #[pyo3(signature = (
+        id, token_ids, keys = None, *, key_len = None, durability = None, replace = false, implicit = false, if_revision = None, call = None,
+    ))]
     fn save(
         &self,
         py: Python<'_>,
@@ -117,6 +136,7 @@ impl Sessions {
         durability: Option<&str>,
         replace: bool,
         implicit: bool,
+        if_revision: Option<&str>,
         call: Option<&Call>,
     ) -> PyResult<Saved> {
         let conversation = Conversation::new(
@@ -127,9 +147,16 @@ impl Sessions {
         let mut options = SaveOptions::default();
         options.open = OpenSession::default().with_kind(kind(durability)?);
         options.replace = replace;
-        let method = async move |ns: sdk::Namespace, call: sdk::Call| match implicit {
-            true => ns.sessions().save_implicit(&id, &conversation, &options, &call).await,
-            false => ns.sessions().save(&id, &conversation, &options, &call).await,
+        let required = parsed(if_revision)?;
+        if required.is_some() && (durability.is_some() || implicit) {
+            return Err(PyValueError::new_err(
+                "a save with if_revision does not open its session, so it takes no durability and is not implicit",
+            ));
+        }
+        let method = async move |ns: sdk::Namespace, call: sdk::Call| match required {
+            Some(required) => ns.sessions().at(&id, required).save(&conversation, replace, &call).await,
+            None if implicit => ns.sessions().save_implicit(&id, &conversation, &options, &call).await,
+            None => ns.sessions().save(&id, &conversation, &options, &call).await,
         };
         Saved::new(py, self.0.get().run(call, method)?)
     }
@@ -175,14 +202,19 @@ impl Sessions {
         Ok(found.into_iter().map(SessionInfo::from).collect())
     }
 
-    #[pyo3(signature = (id, *, call = None))]
+    #[pyo3(signature = (id, *, revision = None, call = None))]
     fn keys<'py>(
         &self,
         py: Python<'py>,
         id: String,
+        revision: Option<&str>,
         call: Option<&Call>,
     ) -> PyResult<Vec<Option<Bound<'py, PyBytes>>>> {
-        let all = self.0.get().run(call, async move |ns, call| ns.sessions().manifest_all(&id, &call).await)?;
+        let revision = parsed(revision)?;
+        let all = self.0.get().run(call, async move |ns, call| match revision {
+            Some(revision) => ns.sessions().at(&id, revision).manifest(&call).await,
+            None => ns.sessions().manifest_all(&id, &call).await,
+        })?;
         Ok(all.into_iter().map(|block| block.key.map(|key| PyBytes::new(py, &key))).collect())
     }
 
@@ -195,39 +227,62 @@ impl Sessions {
         call: Option<&Call>,
     ) -> PyResult<Restored> {
         let restore = Restore { tier: args::tier(tier)?, lease: opt_seconds(lease)? };
-        let ended = self
-            .0
-            .get()
-            .run(call, async move |ns, call| ns.sessions().restore(&id, &restore, &call).await?.finish().await);
+        let ended = self.0.get().run(call, async move |ns, call| {
+            let mut restoring = ns.sessions().restore(&id, &restore, &call).await?;
+            while restoring.progress().await?.is_some() {}
+            let revision = restoring.revision();
+            Ok((restoring.finish().await?, revision))
+        });
         ended.map(Restored::from)
     }
 
-    #[pyo3(signature = (id, first = 0, count = None, *, call = None))]
-    fn tokens(&self, id: String, first: u64, count: Option<u32>, call: Option<&Call>) -> PyResult<Tokens> {
-        let method = async move |ns: sdk::Namespace, call: sdk::Call| match count {
-            None => ns.sessions().tokens_from(&id, first, &call).await,
-            Some(count) => ns.sessions().tokens(&id, first, count, &call).await,
+    #[pyo3(signature = (id, first = 0, count = None, *, revision = None, call = None))]
+    fn tokens(
+        &self,
+        id: String,
+        first: u64,
+        count: Option<u32>,
+        revision: Option<&str>,
+        call: Option<&Call>,
+    ) -> PyResult<Tokens> {
+        let revision = parsed(revision)?;
+        let method = async move |ns: sdk::Namespace, call: sdk::Call| match revision {
+            Some(at) => Ok((ns.sessions().at(&id, at).tokens(first, count, &call).await?, revision)),
+            None => ns.sessions().tokens_with_revision(&id, first, count, &call).await,
         };
         self.0.get().run(call, method).map(Tokens::from)
     }
 
-    #[pyo3(signature = (id, to, at_block = None, *, call = None))]
+    #[pyo3(signature = (id, to, at_block = None, *, if_revision = None, call = None))]
     fn fork(
         &self,
         id: String,
         to: String,
         at_block: Option<u64>,
+        if_revision: Option<&str>,
         call: Option<&Call>,
     ) -> PyResult<(SessionInfo, bool)> {
-        let (info, made) =
-            self.0.get().run(call, async move |ns, call| ns.sessions().fork(&id, &to, at_block, &call).await)?;
+        let required = parsed(if_revision)?;
+        let (info, made) = self.0.get().run(call, async move |ns, call| match required {
+            Some(required) => ns.sessions().at(&id, required).fork(&to, at_block, &call).await,
+            None => ns.sessions().fork(&id, &to, at_block, &call).await,
+        })?;
         Ok((info.into(), made))
     }
 
-    #[pyo3(signature = (id, blocks, *, keep_tokens = false, call = None))]
-    fn truncate(&self, id: String, blocks: u64, keep_tokens: bool, call: Option<&Call>) -> PyResult<SessionInfo> {
-        let method = async move |ns: sdk::Namespace, call: sdk::Call| {
-            ns.sessions().truncate(&id, blocks, keep_tokens, &call).await
+    #[pyo3(signature = (id, blocks, *, keep_tokens = false, if_revision = None, call = None))]
+    fn truncate(
+        &self,
+        id: String,
+        blocks: u64,
+        keep_tokens: bool,
+        if_revision: Option<&str>,
+        call: Option<&Call>,
+    ) -> PyResult<SessionInfo> {
+        let required = parsed(if_revision)?;
+        let method = async move |ns: sdk::Namespace, call: sdk::Call| match required {
+            Some(required) => ns.sessions().at(&id, required).truncate(blocks, keep_tokens, &call).await,
+            None => ns.sessions().truncate(&id, blocks, keep_tokens, &call).await,
         };
         self.0.get().run(call, method).map(SessionInfo::from)
     }
@@ -272,9 +327,13 @@ impl Sessions {
         self.0.get().run(call, async move |ns, call| ns.sessions().close(&id, &call).await).map(SessionInfo::from)
     }
 
-    #[pyo3(signature = (id, *, call = None))]
-    fn delete(&self, id: String, call: Option<&Call>) -> PyResult<bool> {
-        self.0.get().run(call, async move |ns, call| ns.sessions().delete(&id, &call).await)
+    #[pyo3(signature = (id, *, if_revision = None, call = None))]
+    fn delete(&self, id: String, if_revision: Option<&str>, call: Option<&Call>) -> PyResult<bool> {
+        let required = parsed(if_revision)?;
+        self.0.get().run(call, async move |ns, call| match required {
+            Some(required) => ns.sessions().at(&id, required).delete(&call).await.map(|()| true),
+            None => ns.sessions().delete(&id, &call).await,
+        })
     }
 }
 

@@ -10,7 +10,6 @@ use super::folder::BackupFolder;
 use super::index::SessionEntry;
 use super::listing::unless_gone;
 use super::report::{BackupProgress, BackupTotals};
-use super::snapshot::{MAX_CHANGES, SessionSnapshot, keeps_changing, revision};
 use crate::failure::{Failure, Outcome};
 use crate::key::KeyArg;
 use crate::server::Server;
@@ -18,6 +17,7 @@ use crate::sessions::bar::Bar;
 use crate::sessions::file::export::{describe, write_tokens};
 use crate::sessions::file::import::verified_content;
 use crate::sessions::file::tar_file::{Block, Manifest, Writer};
+use crate::sessions::snapshot::{MAX_CHANGES, SessionSnapshot, keeps_changing, revision};
 
 /// Writes sessions of one namespace.
 pub struct SessionCopier<'a> {

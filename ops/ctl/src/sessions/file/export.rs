@@ -9,11 +9,12 @@ use kvkeep_core::session::implicit::{IMPLICIT_ATTRIBUTE, is_implicit};
 use kvkeep_core::{Durability, Error, ErrorKind, MissReason, PartStatus};
 use kvkeep_crypto::MasterKeys;
 
-use super::tar_file::{Block, Content, Manifest, Session, Writer, within_limits};
+use super::tar_file::{Block, Content, Manifest, Session, Writer};
 use super::{MAX_PAUSE, PAUSE, windows};
 use crate::failure::Outcome;
 use crate::key::KeyArg;
 use crate::sessions::bar::Bar;
+use crate::sessions::snapshot::SessionSnapshot;
 
 /// Maximum number of tries to read a part that is not available yet.
 const MAX_TRIES: u32 = 10;
@@ -30,19 +31,13 @@ pub async fn export(
     call: &Call,
     bar: &Bar,
 ) -> Outcome<(Manifest, u64)> {
-    let session = sessions.get(id, call).await?;
-    within_limits(session.blocks, session.tokens)?;
+    let SessionSnapshot { info: session, tokens, digests, .. } = SessionSnapshot::take(sessions, id, call).await?;
     let mut writer = Writer::new(to, session.changed_unix_ms / 1000, masters)?;
     let mut manifest =
         Manifest::new(namespace.name, layout_from_proto(namespace.layout)?, namespace.weights_id, describe(&session));
     manifest.shared_namespace = shared_namespace;
 
-    let mut tokens = sessions.tokens_all(id, call).await?;
-    tokens.ids.truncate(session.tokens as usize);
     manifest.tokens = tokens.ids.len() as u64;
-    if manifest.tokens < session.tokens && !tokens.damaged {
-        return Err(changed(id).into());
-    }
     if manifest.tokens < session.tokens && !allow_missing {
         let lost = Error::new(
             ErrorKind::Corrupt,
@@ -61,10 +56,10 @@ pub async fn export(
         sessions.restore(id, &Restore::default(), call).await?.finish().await?;
         blocks = sessions.manifest_all(id, call).await?;
     }
-    if (blocks.len() as u64) < session.blocks {
+    blocks.truncate(digests.len());
+    if !blocks.iter().map(|block| block.digest).eq(digests) {
         return Err(changed(id).into());
     }
-    blocks.truncate(session.blocks as usize);
     export_blocks(sessions.namespace(), &blocks, &mut manifest, &mut writer, allow_missing, call, bar).await?;
 
     let now = sessions.get(id, call).await?;

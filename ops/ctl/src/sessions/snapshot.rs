@@ -1,5 +1,6 @@
 //! Reads one state of a session that clients may be changing: everything except the bytes of its blocks.
 
+use kvkeep_client::ErrorKind::Refused;
 use kvkeep_client::sessions::Tokens;
 use kvkeep_client::{Call, SessionInfo, Sessions};
 use kvkeep_core::{Digest, Error, ErrorKind};
@@ -20,9 +21,38 @@ pub struct SessionSnapshot {
 }
 
 impl SessionSnapshot {
-    /// A reading takes several calls. It is valid if the session did not change meanwhile, or, since appends may never pause for that
-    /// long, if the readings before and after it show that the session only grew.
+    /// Reads again if a client edits the session meanwhile. Appends do not disturb it.
     pub async fn take(sessions: &Sessions, id: &str, call: &Call) -> Outcome<Self> {
+        for _ in 0..MAX_CHANGES {
+            let info = sessions.get(id, call).await?;
+            within_limits(info.blocks, info.tokens)?;
+            // An edit makes a branch, so the reads that would notice it come afterwards.
+            let branches = branch_ids(sessions, id, call).await?;
+            let at = sessions.at(id, info.revision());
+            let read =
+                async { Ok::<_, kvkeep_client::Error>((at.tokens(0, None, call).await?, at.manifest(call).await?)) };
+            match read.await {
+                Ok((tokens, blocks)) => {
+                    return Ok(Self {
+                        info,
+                        tokens,
+                        digests: blocks.iter().map(|block| block.digest).collect(),
+                        branches,
+                    });
+                }
+                Err(error) if error.kind() == Refused(ErrorKind::Conflict) => {}
+                Err(error) if error.kind() == Refused(ErrorKind::Config) => {
+                    return Self::take_from_old_server(sessions, id, call).await;
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Err(keeps_changing())
+    }
+
+    /// Servers up to 0.5 have no revisions. A reading is then valid if the session did not change meanwhile, or, since appends may never
+    /// pause for that long, if the readings before and after it show that the session only grew.
+    async fn take_from_old_server(sessions: &Sessions, id: &str, call: &Call) -> Outcome<Self> {
         let mut info = sessions.get(id, call).await?;
         let mut previous: Option<Self> = None;
         let mut grew_before = false;
@@ -43,9 +73,7 @@ impl SessionSnapshot {
 
     async fn read(sessions: &Sessions, info: SessionInfo, call: &Call) -> Outcome<Self> {
         within_limits(info.blocks, info.tokens)?;
-        let is_branch = kvkeep_branch_ids::prefix_in(&info.id).is_some();
-        let branches = if is_branch { Vec::new() } else { sessions.branches(&info.id, call).await? };
-        let branches = branches.into_iter().rev().map(|branch| branch.id).collect();
+        let branches = branch_ids(sessions, &info.id, call).await?;
         let mut tokens = sessions.tokens_all(&info.id, call).await?;
         tokens.ids.truncate(info.tokens as usize);
         tokens.content.retain(|part| part.first_token < info.tokens);
@@ -64,6 +92,12 @@ impl SessionSnapshot {
             && self.tokens.ids.starts_with(&earlier.tokens.ids)
             && self.tokens.content.starts_with(&earlier.tokens.content)
     }
+}
+
+async fn branch_ids(sessions: &Sessions, id: &str, call: &Call) -> Outcome<Vec<String>> {
+    let is_branch = kvkeep_branch_ids::prefix_in(id).is_some();
+    let branches = if is_branch { Vec::new() } else { sessions.branches(id, call).await? };
+    Ok(branches.into_iter().rev().map(|branch| branch.id).collect())
 }
 
 /// Identifies the blocks and token ids of a session, because only an append makes it longer.

@@ -12,7 +12,7 @@ from databases import PASSWORD, Postgres
 from inputs import user
 from programs import Gateway, Server, eventually, http
 from scripted_connector import connect, save, stored
-from scripted_engine import call
+from scripted_engine import WAIT, call
 from sent_hints import hints_of
 from test_responses import TOOLS, ask
 from test_safety import CHAT, token
@@ -67,6 +67,19 @@ def test_a_resent_history_has_one_copy_and_one_session(api, engine, database, st
     # Reasoning that the client has dropped stays out of its history.
     assert len(list(api.responses.input_items.list(previous))) == (11 if style == "text" else 16)
     assert ("reasoning" in engine.requests[-1]["messages"][1]) == (style != "text")
+
+
+def test_later_prompts_contain_what_was_added_during_the_first_turn(api, engine):
+    conversation = api.conversations.create().id
+    engine.say(WAIT, "slow")
+    with ThreadPoolExecutor(1) as pool:
+        turn = pool.submit(say, api, conversation, "one")
+        assert engine.waiting.wait(30)
+        api.conversations.items.create(conversation, items=user("meanwhile"))
+        engine.proceed.set()
+        turn.result()
+    say(api, conversation, "two")
+    assert [text for _, text in engine.prompt()] == ["meanwhile", "one", "slow", "two"]
 
 
 def test_equal_histories_can_be_continued_and_deleted_at_the_same_time(api, database):

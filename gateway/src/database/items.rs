@@ -183,7 +183,8 @@ pub fn leading(excerpt: &Excerpt, items: &[&Item], ordinals: &[i64]) -> usize {
 /// Returns what is left of an excerpt, whose items have these ordinals, after a cut and after their last compaction.
 pub fn shortened(excerpt: &Excerpt, items: &[&Item], ordinals: &[i64], cut: usize) -> Excerpt {
     let cut = cut.max(truncation::last_compaction(items));
-    let from = excerpt.from.max(ordinals[cut]);
+    // Without a cut, the excerpt also keeps the items that others have stored before a conversation's first turn has ended.
+    let from = if cut == 0 { excerpt.from } else { excerpt.from.max(ordinals[cut]) };
     let leading = leading(excerpt, items, ordinals);
     let first_turn = excerpt.first_turn.or_else(|| ordinals.get(leading).copied()).filter(|_| from > 0);
     let kept = truncation::kept_indices(items, leading, cut).into_iter().map(|index| ordinals[index]);

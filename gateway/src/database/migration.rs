@@ -45,7 +45,7 @@ pub(super) async fn move_log(database: &Database, access: &Access, id: LogId) ->
 /// As [`move_log`], but also deletes the session of a conversation that has moved before, which a backup of KVKeep can bring back.
 pub async fn move_or_delete(database: &Database, access: &Access, logs: &Logs, id: LogId) -> Result<bool> {
     match has_moved(&database.of(access), id).await? {
-        true => logs.erase(&id.to_string()).await.map(|()| false),
+        true => logs.erase(&id.to_string()).await.map(|_| false),
         false => move_log(database, access, id).await,
     }
 }

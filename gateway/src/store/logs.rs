@@ -121,7 +121,7 @@ impl Logs {
             let call = Call::default();
             let open = OpenSession { durability: Some(Durability::Durable), ttl, ..OpenSession::default() };
             let session = logs.sessions.open_unused(&name, &open, &call).await?;
-            let written = logs.write(id, 0, &record).await;
+            let written = logs.write(id, 0, &record, None).await;
             if written.is_err() {
                 let _ = logs.sessions.undo_creation(&session, &call).await;
             }
@@ -131,20 +131,35 @@ impl Logs {
     }
 
     /// Adds a record after those of `log` and of other writers. Returns when it is durable.
+    ///
+    /// A deletion fails if one of those writers has made it already.
     pub async fn append(&self, log: &Log, record: &Record) -> Result<()> {
         let logs = self.clone();
         let id = log.id;
         let words = log.words;
+        let if_present = match record {
+            Record::ItemDeleted(id) => Some(ApiError::not_found("Item", id)),
+            Record::ResponseDeleted(id) => Some(ApiError::not_found("Response", id)),
+            _ => None,
+        };
         let record = encode(record)?;
-        uninterrupted(async move { logs.write(id, words, &record).await }).await
+        uninterrupted(async move { logs.write(id, words, &record, if_present).await }).await
     }
 
-    pub async fn erase(&self, session: &str) -> Result<()> {
-        self.sessions.erase(session, &Call::default()).await?;
-        Ok(())
+    /// Returns whether the session existed.
+    pub async fn erase(&self, session: &str) -> Result<bool> {
+        Ok(self.sessions.erase(session, &Call::default()).await?)
     }
 
-    async fn write(&self, id: LogId, mut words: u64, record: &[u8]) -> Result<()> {
+    /// Whether a log has this record after its first `words`.
+    async fn has_record(&self, name: &str, words: u64, record: &[u8]) -> Result<bool> {
+        let rest = if_known(self.sessions.tokens_from(name, words, &Call::default()).await)?;
+        let records = rest.and_then(|rest| frames::decode(&rest.ids));
+        Ok(records.is_some_and(|records| records.iter().any(|other| other == record)))
+    }
+
+    /// Fails with `if_present` if another writer appends the same record first.
+    async fn write(&self, id: LogId, mut words: u64, record: &[u8], mut if_present: Option<ApiError>) -> Result<()> {
         let name = id.to_string();
         let call = Call::default();
         let deleted = || ApiError::not_found("Conversation", &name);
@@ -166,6 +181,10 @@ impl Logs {
                         if session.tokens == words {
                             // No other writer is the cause, but for example an operator who has closed the session.
                             return Err(error.into());
+                        }
+                        let is_present = if_present.is_some() && self.has_record(&name, words, record).await?;
+                        if let Some(error) = if_present.take_if(|_| is_present) {
+                            return Err(error);
                         }
                         words = session.tokens;
                     }

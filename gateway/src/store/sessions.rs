@@ -75,14 +75,15 @@ impl SessionStore {
         Err(ApiError::new(StatusCode::BAD_REQUEST, "conversation_too_large", message))
     }
 
-    async fn erase(&self, access: &Access, logs: &Logs, id: LogId) -> Result<()> {
-        logs.erase(&id.to_string()).await?;
+    /// Returns `false` if another client has erased the log first.
+    async fn erase(&self, access: &Access, logs: &Logs, id: LogId) -> Result<bool> {
+        let has_existed = logs.erase(&id.to_string()).await?;
         self.cache.forget(&access.tenant, &id.to_string()).await;
-        Ok(())
+        Ok(has_existed)
     }
 
     /// The owner of a damaged log must be able to erase what is left of it.
-    async fn erase_if_damaged(&self, access: &Access, id: Option<LogId>, error: ApiError) -> Result<()> {
+    async fn erase_if_damaged(&self, access: &Access, id: Option<LogId>, error: ApiError) -> Result<bool> {
         let id = id.filter(|_| error.code == UNREADABLE).ok_or(error)?;
         self.erase(access, &Logs::open(&access.tenant).await?, id).await
     }
@@ -123,14 +124,15 @@ impl Conversations for SessionStore {
     }
 
     async fn delete_conversation(&self, access: &Access, id: String) -> Result<()> {
-        match read_conversation(access, &id).await {
+        let erased = match read_conversation(access, &id).await {
             Ok((logs, log)) => self.erase(access, &logs, log.id).await,
             // It has outgrown the gateway's memory.
             Err(error) if error.status == StatusCode::PAYLOAD_TOO_LARGE => {
                 self.erase(access, &Logs::open(&access.tenant).await?, LogId::of_conversation(&id).ok_or(error)?).await
             }
             Err(error) => self.erase_if_damaged(access, LogId::of_conversation(&id), error).await,
-        }
+        };
+        erased?.then_some(()).ok_or_else(|| ApiError::not_found("Conversation", &id))
     }
 
     async fn item(&self, access: &Access, conversation: String, id: String) -> Result<Item> {
@@ -175,18 +177,19 @@ impl Conversations for SessionStore {
     }
 
     async fn delete_response(&self, access: &Access, id: String) -> Result<()> {
-        let (logs, log) = match read_response(access, &id).await {
-            Ok(found) => found,
-            Err(error) => return self.erase_if_damaged(access, LogId::of_member(&id), error).await,
+        let is_deleted = match read_response(access, &id).await {
+            Ok((logs, log)) if log.history.has_only(&id) => self.erase(access, &logs, log.id).await?,
+            Ok((logs, log)) => {
+                logs.append(&log, &Record::ResponseDeleted(id.clone())).await?;
+                // Reading again notices the deletions of other clients, each of which has seen a response that stays.
+                if logs.read(log.id, &access.memory).await?.is_some_and(|log| log.history.has_only(&id)) {
+                    self.erase(access, &logs, log.id).await?;
+                }
+                true
+            }
+            Err(error) => self.erase_if_damaged(access, LogId::of_member(&id), error).await?,
         };
-        if !log.history.has_only(&id) {
-            logs.append(&log, &Record::ResponseDeleted(id.clone())).await?;
-        }
-        // Reading again notices the deletions of other clients, each of which has seen a response that stays.
-        if logs.read(log.id, &access.memory).await?.is_some_and(|log| log.history.has_only(&id)) {
-            self.erase(access, &logs, log.id).await?;
-        }
-        Ok(())
+        is_deleted.then_some(()).ok_or_else(|| ApiError::not_found("Response", &id))
     }
 
     async fn begin(&self, access: &Access, turn: Opening) -> Result<Lineage> {

@@ -45,7 +45,7 @@ class Client:
         return self.run("get", "nothing", {})["outcome"] == "absent"
 
     def prepare(self) -> None:
-        """Starts the client, unless it is running."""
+        """Starts the client, unless it is running. It also makes a call, since the server closes a connection whose first one is late."""
 
     def kill(self) -> None:
         """Ends the client in the middle of its call."""
@@ -74,6 +74,7 @@ class SdkClient(Client):
             text=True,
             env=self._environment,
         )
+        self.run("get", "nothing", {})
 
     def run(self, how: str, subject: str, op: dict) -> dict:
         process = self._process
@@ -102,7 +103,10 @@ class StockClient(Client):
         self._handle = {"namespace_id": own.namespace_id, "weights_version": own.weights_version}
 
     def prepare(self) -> None:
-        self._channel = self._channel or grpc.insecure_channel(self.proxy.address, list(CHANNEL_OPTIONS.items()))
+        if not self._channel:
+            self._channel = grpc.insecure_channel(self.proxy.address, list(CHANNEL_OPTIONS.items()))
+            with suppress(grpc.RpcError):
+                self._call("Admin.ListNamespaces")
 
     def _call(self, method_name: str, **fields: object) -> Message:
         called = method(method_name)

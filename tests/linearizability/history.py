@@ -17,7 +17,8 @@ from linearizability.clients import DEADLINE_SECONDS, Client
 MAX_PAUSE_SECONDS = 2
 """Others may be waiting for the paused client, or for a node that is down."""
 RETRY_SECONDS = 0.5
-PAUSED_SHARE = 0.5
+PAUSED_CHANGES = 0.5
+PAUSED_READS = 0.75
 KILLED_SHARE = 0.12
 """Of the paused changes."""
 
@@ -63,6 +64,13 @@ class Fault:
     node: Kvkeepd
     began: int
     healed: threading.Event = field(default_factory=threading.Event)
+
+
+def _drawn_step(draw: random.Random, entry: Entry, steps: int) -> int:
+    """Returns the step before which a call is interrupted, or 0. A read is most exposed between its first reply and last request."""
+    share, first, last = (PAUSED_READS, 2, max(2, steps - 1)) if entry.is_read else (PAUSED_CHANGES, 1, steps)
+    step = first + int(draw.random() * (last - first + 1))
+    return step if draw.random() < share else 0
 
 
 class History:
@@ -140,7 +148,7 @@ class History:
             if client not in self._clients:
                 self._clients.append(client)
         entry = Entry(self._clients.index(client) + 1, how, op, self.now())
-        at_step = 1 + int(draw.random() * client.steps.get(how, 2)) if draw and draw.random() < PAUSED_SHARE else 0
+        at_step = draw and _drawn_step(draw, entry, client.steps.get(how, 2))
         interrupt = at_step and self._interruption(client, entry, draw)
 
         def may_pass() -> bool:
@@ -167,7 +175,7 @@ class History:
             self.fault.healed.wait(None if client.node is self.fault.node else RETRY_SECONDS)
 
     def _interruption(self, client: Client, entry: Entry, draw: random.Random) -> Callable[[int], bool]:
-        waited = (draw.randint(1, 2), "changes") if entry.is_read else (draw.randint(1, 4), "calls")
+        waited = (draw.randint(1, 3), "changes") if entry.is_read else (draw.randint(1, 4), "calls")
         is_fatal = not entry.is_read and draw.random() < KILLED_SHARE
         is_lost = is_fatal and draw.random() < 0.3
 

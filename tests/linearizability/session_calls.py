@@ -4,6 +4,8 @@ import random
 from dataclasses import dataclass
 from functools import partial
 
+import kvkeep
+
 from linearizability import transcripts
 from linearizability.clients import Client, CommandClient, SdkClient, StockClient
 from linearizability.history import Entry, History
@@ -24,6 +26,8 @@ class Shape:
     pieces: int = 1
     """The appends in which the beginning was stored."""
     max_blocks: int = 1 << 20
+    paged: str = "tokens"
+    """The read that needs several pages."""
 
     def blocks(self, turns: Turns) -> int:
         return min(length(turns) // TOKENS_PER_BLOCK, self.max_blocks)
@@ -31,8 +35,8 @@ class Shape:
 
 # A page of token ids ends after 256 appends or 262,144 ids, and one of keys after 1,024 blocks. An append of the SDK takes several
 # requests beyond 65,536 ids.
-MANY_APPENDS = Shape("many-appends", 256, (16, 20), calls=5, pieces=254)
-MANY_BLOCKS = Shape("many-blocks", 1020 * TOKENS_PER_BLOCK, (16, 20), calls=4)
+MANY_APPENDS = Shape("many-appends", 256, (16, 20), calls=5, pieces=253)
+MANY_BLOCKS = Shape("many-blocks", 1004 * TOKENS_PER_BLOCK, (48, 52), calls=4, paged="keys")
 MANY_TOKENS = Shape("many-tokens", 32, (70_000,), calls=2, max_blocks=4)
 SHORT = Shape("short", 16, (16, 20), calls=9)
 SHAPES = {MANY_APPENDS: 10, MANY_BLOCKS: 3, MANY_TOKENS: 1, SHORT: 6}
@@ -41,7 +45,7 @@ ORIGIN_TURNS = 4
 SDK_CHANGES = {"extend": 3, "edit": 5, "repeat": 1, "shorten": 1, "append": 4, "truncate": 1, "delete": 1}
 STOCK_CHANGES = {"extend": 3, "edit": 4, "repeat": 1, "shorten": 1, "guarded": 5}
 GUARDED_CHANGES = {"extend": 1, "edit": 2, "append": 2, "truncate": 1, "delete": 1}
-READS = {"tokens": 6, "keys": 2, "get": 1, "restore": 1, "fork": 1}
+READS = {"paged": 4, "tokens": 1, "keys": 1, "get": 1, "restore": 1, "fork": 1}
 
 
 def choose(draw: random.Random, weights: dict):
@@ -91,14 +95,16 @@ class SessionCalls:
             start = end
 
     def run(self, draw: random.Random) -> None:
-        def repeated(action, client: Client, weights: dict, count: int):
+        def repeated(action, client: Client, weights: dict, count: int, first: tuple[str, ...] = ()):
             own = random.Random(draw.random())
-            return lambda: [action(client, choose(own, weights), own) for _ in range(count)]
+            kinds = [*first, *(choose(own, weights) for _ in range(count - len(first)))]
+            return lambda: [action(client, kind, own) for kind in kinds]
 
         calls = self._shape.calls
         clients = [repeated(self.change, client, SDK_CHANGES, calls) for client in self.writers]
         clients.append(repeated(self.change, self.stock, STOCK_CHANGES, calls // 2))
-        clients += [repeated(self.read, client, READS, calls - 1) for client in self.readers]
+        # The first edit can leave the session with a single page.
+        clients += [repeated(self.read, client, READS, calls - 1, ("paged",)) for client in self.readers]
         if draw.random() < 0.4:
             clients.append(repeated(self.read, self.commands, {"export": 2, "backup": 1}, 1))
         self.history.run(clients, partial(self._world.disturb, self.history, draw, 4 * calls))
@@ -110,11 +116,19 @@ class SessionCalls:
         def versions() -> list[tuple]:
             return [(info.id, info.uid, info.appends, info.tokens) for info in sessions.list(session)]
 
+        def tokens(name: str) -> Turns | None:
+            try:
+                return transcripts.turns_of(sessions.tokens(name).ids)
+            except kvkeep.Error as error:
+                if error.kind != "unknown_session" or versions() == before:
+                    raise
+                return None
+
         entry = Entry(0, "audit", {"call": "read", "outcome": "absent"}, self.history.now())
         before = None
         # The request of a killed client can still take effect.
         while before != (before := versions()):
-            found = {name: transcripts.turns_of(sessions.tokens(name).ids) for name, *_ in before}
+            found = {name: tokens(name) for name, *_ in before}
         if found:
             entry.op |= {"outcome": "done", "seen": {"tokens": found.pop(session, None), "branches": [*found.values()]}}
         entry.ended = self.history.now()
@@ -125,13 +139,14 @@ class SessionCalls:
             sessions.delete(self._origin_id)
 
     def read(self, client: Client, how: str, draw: random.Random | None) -> Entry:
+        how = self._shape.paged if how == "paged" else how
         if how != "fork":
             return self.history.call(client, how, {"call": "read"}, draw)
         at_block = draw.choice([None, self._some_block(draw)])
         copy = f"copy-{self._world.new_label()}"
         entry = self.history.call(client, how, {"call": "read", "to": copy, "at_block": at_block}, draw)
         if entry.op["outcome"] == "done":
-            entry.op["seen"] = client.run("tokens", copy, {}).get("seen", {})
+            entry.op["seen"] = client.run("tokens", copy, {}).get("seen", {}) | {"revision": None}
         client.run("delete", copy, {})
         return entry
 

@@ -193,6 +193,7 @@ def groups(root: Path, tests: Sequence[RandomTest]) -> list[Group]:
         Pytest("procedures", 2, "ops/dev/run", tests=take("tests/procedures/*")),
         Group("procedures-s3", 1, operator, no_minio),
         Pytest("stock", 2, "KVKEEP_ROUNDS=25 ops/dev/run", tests=take("tests/stock/*")),
+        Pytest("linearizability", 1, "ops/dev/run", tests=take("tests/linearizability/*")),
         Pytest("python", 1, "ops/dev/run", tests=take("*")),
         # libFuzzer chooses its own seed. It keeps a failing input, which the next run tries first.
         Group("fuzz", 5, "ops/dev/fuzz 20", no_fuzzer),

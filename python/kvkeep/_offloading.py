@@ -13,6 +13,7 @@ SHARED_OPTIONS = {
     "namespace",
     "prefill_us_per_token",
     "tolerance",
+    "trusted_connectors",
     "update_weights",
     "weights_id",
 }

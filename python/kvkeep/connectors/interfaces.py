@@ -72,6 +72,22 @@ _VLLM_STEPS = {
     "vllm.v1.core.sched.output.SchedulerOutput": "num_scheduled_tokens",
 }
 """For `Engine.time_steps`."""
+_VLLM_SOURCES = {
+    "vllm.config.KVTransferConfig": "kv_connector kv_connector_extra_config",
+    "vllm.distributed.kv_transfer.kv_connector.v1.base.KVConnectorBase_V1": "_kv_transfer_config get_num_new_matched_tokens "
+    "update_state_after_alloc build_connector_meta update_connector_output",
+    "vllm.distributed.kv_transfer.kv_connector.v1.multi_connector.MultiConnector": "_connectors",
+    "vllm.v1.core.kv_cache_coordinator.KVCacheCoordinator": "single_type_managers",
+    "vllm.v1.core.kv_cache_manager.KVCacheManager": "get_blocks coordinator",
+    "vllm.v1.core.kv_cache_utils.KVCacheBlockCopy": "src_block_id dst_block_id",
+    "vllm.v1.core.sched.output.SchedulerOutput": "kv_cache_block_copies",
+    "vllm.v1.core.sched.scheduler.Scheduler": "connector kv_cache_config kv_cache_manager",
+    "vllm.v1.core.single_type_kv_cache_manager.SingleTypeKVCacheManager": "block_size",
+    "vllm.v1.kv_cache_interface.KVCacheConfig": "prefix_cacheable_group_ids",
+    "vllm.v1.outputs.KVConnectorOutput": "finished_recving failed_recving invalid_block_ids",
+    "vllm.v1.outputs.ModelRunnerOutput": "kv_connector_output",
+}
+"""For `Provenance`."""
 
 WAYS = {
     "vllm connector": EngineUse(
@@ -110,7 +126,7 @@ WAYS = {
             "vllm.v1.request.Request": "kv_transfer_params session_id trace_headers kv_hints prefill_stats num_preemptions status "
             "shared_prefix_boundary skip_reading_external_kv|skip_reading_prefix_cache",
         },
-        shared_reads=(_VLLM_ENGINE, _VLLM_BLOCKS, _VLLM_STEPS),
+        shared_reads=(_VLLM_ENGINE, _VLLM_BLOCKS, _VLLM_STEPS, _VLLM_SOURCES),
     ),
     "vllm tier": EngineUse(
         engines=("vllm",),
@@ -127,10 +143,13 @@ WAYS = {
             "worker_kv_bytes_per_block",
             "vllm.v1.kv_offload.config.OffloadingParallelConfig": "world_size tp_size pp_size pcp_size dcp_size is_parallelism_agnostic",
             "vllm.v1.kv_offload.tiering.base.JobResult": "job_id success successful_keys transfer_time transfer_bytes",
-            "vllm.v1.kv_offload.tiering.base.SecondaryTierManager": "block_size_bytes locality",
+            "vllm.v1.kv_offload.tiering.base.SecondaryTierManager": "block_size_bytes locality tier_type",
+            "vllm.v1.kv_offload.tiering.manager.TieringOffloadingManager": "primary_tier secondary_tiers complete_store prepare_load",
+            "vllm.distributed.kv_transfer.kv_connector.v1.offloading_connector.OffloadingConnector": "connector_scheduler",
+            "vllm.distributed.kv_transfer.kv_connector.v1.offloading.scheduler.OffloadingConnectorScheduler": "manager",
             "vllm.v1.kv_offload.tiering.base.TransferJob": "job_id keys chunk_ids is_promotion req_context",
         },
-        shared_reads=(_VLLM_ENGINE, _VLLM_BLOCKS, _VLLM_STEPS),
+        shared_reads=(_VLLM_ENGINE, _VLLM_BLOCKS, _VLLM_STEPS, _VLLM_SOURCES),
     ),
     "sglang backend": EngineUse(
         engines=("sglang",),
@@ -143,6 +162,7 @@ WAYS = {
             "sglang.srt.lora.lora_registry.LoRARef": "lora_id lora_name lora_path",
             "sglang.srt.managers.scheduler.Scheduler": "_request_dispatcher init_request_dispatcher tree_cache tp_worker tp_cpu_group "
             "weight_updater _maybe_namespace_elastic_radix_cache run_batch process_batch_result",
+            "sglang.srt.managers.cache_controller.HiCacheController": "storage_backend",
             "sglang.srt.managers.schedule_batch.ScheduleBatch": "forward_mode extend_num_tokens",
             "sglang.srt.managers.schedule_batch.ForwardMode": "is_extend",
             "sglang.srt.managers.scheduler_components.weight_updater.SchedulerWeightUpdaterManager": "offload_tags",
@@ -191,7 +211,7 @@ WAYS = {
             "lmcache.integration.vllm.vllm_multi_process_adapter.ParallelStrategy": "mla_only n_servers vllm_worker_id vllm_world_size",
             "vllm.v1.core.sched.output.SchedulerOutput": "num_scheduled_tokens",
         },
-        shared_reads=(_VLLM_ENGINE, _VLLM_STEPS),
+        shared_reads=(_VLLM_ENGINE, _VLLM_STEPS, _VLLM_SOURCES),
     ),
     "transformers store": EngineUse(
         engines=("transformers",),

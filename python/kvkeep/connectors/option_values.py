@@ -40,6 +40,14 @@ def microseconds(name: str, value: object) -> int:
     return round(exact)
 
 
+def names(name: str, value: object) -> tuple[str, ...]:
+    """Reads a list of names, or a text that separates them with commas. Raises ValueError."""
+    given = value.split(",") if isinstance(value, str) else value
+    if not isinstance(given, list | tuple) or not all(isinstance(each, str) for each in given):
+        raise ValueError(f"kvkeep's option {name}: {value!r} is not a list of names")
+    return tuple(filter(None, map(str.strip, given)))
+
+
 def switch(name: str, value: object) -> bool:
     """Reads true or false. Python alone would take the text "false" for true. Raises ValueError."""
     if not isinstance(value, str):

@@ -8,6 +8,7 @@ It does not talk to KVKeep itself, and takes all options of LMCache's connector.
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import dataclasses
 import functools
@@ -16,7 +17,7 @@ import os
 import threading
 import time
 import uuid
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, cast
 
@@ -26,7 +27,7 @@ from .. import guard
 from ..binding import unknown_weights
 from ..comparison import probe_ids
 from ..identity import Identity, Unknown, digest_of
-from ..option_values import switch
+from ..option_values import names, switch
 from ..speed import Speed
 from .tags import PRIVATE, PROBE, SPEED_SETTING, Contents, ModelTag, SaltTag
 
@@ -41,6 +42,7 @@ try:
     from ..vllm.adapters import Adapters
     from ..vllm.engine import Engine
     from ..vllm.identity import identity_of
+    from ..vllm.provenance import EVERYTHING, Provenance
     from ..vllm.settings import adapter_settings_of
     from ..vllm.sharing import Share, Sharing
 except Exception as e:  # noqa: BLE001
@@ -66,6 +68,7 @@ class Options:
     weights_id: str | None = None
     adapter_weights_ids: Mapping[str, str] = field(default_factory=dict)
     any_version: bool = False
+    trusted_connectors: Sequence[str] | str = ()
 
     @classmethod
     def of(cls, given: Mapping[str, Any]) -> Options:
@@ -162,6 +165,7 @@ class _NodeClient:
 
 @dataclass(slots=True)
 class _Request:
+    request: Any
     share: Share
     user_salt: str
     prompt_tokens: int
@@ -209,6 +213,8 @@ class KVKeepLMCacheConnector(LMCacheMPConnector, metaclass=guard.Guarded):
         self._sharing = Sharing(adapters, cast(Any, self._probe), _MAX_WAIT, lambda _: None, self._stop_stores)
         self._requests: dict[str, _Request] = {}
         engine.watch(self._sharing)
+        self._provenance = Provenance(engine, names("trusted_connectors", options.trusted_connectors))
+        self._provenance.watch(lambda connector: connector is self)
         self._speed = Speed()
         engine.time_steps(self._speed)
 
@@ -216,7 +222,7 @@ class KVKeepLMCacheConnector(LMCacheMPConnector, metaclass=guard.Guarded):
         # LMCache's keys consist of token ids, which embeddings do not have.
         share = self._sharing.admit(request) if request.prompt_embeds is None else Share(None)
         state = self._requests[request.request_id] = _Request(
-            share, request.cache_salt or "", request.num_prompt_tokens
+            request, share, request.cache_salt or "", request.num_prompt_tokens
         )
         if self._probe.is_request(request.request_id):
             state.salt = str(SaltTag(self._weights.digest or PRIVATE, os.urandom(8), PROBE))
@@ -244,6 +250,10 @@ class KVKeepLMCacheConnector(LMCacheMPConnector, metaclass=guard.Guarded):
                 end = len(tracker.all_token_ids) if stores_answer else state.prompt_tokens
                 if tracker.num_stored_tokens + self._chunk_tokens <= end and not self._may_share(state):
                     tracker.max_offload_tokens = 0
+            if (vouched := self._provenance.vouched_tokens(state.request)) < EVERYTHING:
+                # The limit stays, even if the step confirms a synchronous load.
+                limit = tracker.max_offload_tokens
+                tracker.max_offload_tokens = vouched if limit is None else min(limit, vouched)
         return super().build_connector_meta(scheduler_output)
 
     def request_finished(self, request: Any, block_ids: list[int]) -> Any:
@@ -327,3 +337,9 @@ def _at_node(tag: ModelTag, node: int, strategy: Any) -> ModelTag:
 
 if _import_error is not None:
     KVKeepLMCacheConnector = guard.LMCACHE_CONNECTOR.substitute(_import_error)  # type: ignore[misc]
+
+# A MultiConnector finds its connectors' classes by name, and would end the engine with the first statistics.
+with contextlib.suppress(ValueError, ImportError, AttributeError, TypeError):
+    from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
+
+    KVConnectorFactory.register_connector("KVKeepLMCacheConnector", __name__, "KVKeepLMCacheConnector")

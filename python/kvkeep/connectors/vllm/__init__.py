@@ -19,6 +19,7 @@ vLLM creates one `KVKeepConnector` in its scheduler process and one in each work
 * `sharing`: the keys of each request, after resets and with `adapters`. `engine`: notices new weights. `probe`, `values`: the comparison.
 * `scheduler`, `worker`: the two sides of the connector. `lookups`: running lookups and their results.
 * `request_state`: what the scheduler knows of a request. `saver`: which blocks to save. `saves`: the blocks that are being saved. `holes`: those that are saved again. `handover`: prefill and decode on different engines.
+* `provenance`: which blocks depend on the loads of other connectors.
 * `announcer`: tells routers what is stored, through `publisher`, with the token ids in `segments`.
 * `limits`: what a request forbids. `metrics`: counters and histograms. `prompt_report`: the server's hit rate.
 

@@ -1,7 +1,8 @@
 """Watches vLLM for changes of weights and adapters, after which stored blocks no longer fit.
 
 vLLM's interfaces tell neither of them about new weights or adapters, and give a tier no configuration. Both are created
-by the constructor of vLLM's `EngineCore`, so they find it on the stack. This module is the only one that touches it.
+by the constructor of vLLM's `EngineCore`, so they find it on the stack. This module is the only one that touches it,
+except that `provenance` watches the other connectors.
 """
 
 from __future__ import annotations
@@ -139,6 +140,10 @@ class Engine:
         return len(set(self._core.model_executor.collective_rpc(_cache_bytes_of_worker))) == 1
 
     @property
+    def scheduler(self) -> SchedulerInterface:
+        return self._scheduler
+
+    @property
     def kv_cache_config(self) -> Any:
         return self._scheduler.kv_cache_config
 
@@ -215,12 +220,12 @@ class Engine:
             listener.on_adapter_removed(lora_id)
             return is_removed
 
-        _wrap(self._scheduler, "add_request", add_request)
-        _wrap(self._core, "collective_rpc", call_workers)
-        _wrap(self._core, "reset_prefix_cache", empty_cache)
-        _wrap(self._core, "wake_up", wake_up)
-        _wrap(self._core, "add_lora", add_adapter)
-        _wrap(self._core, "remove_lora", remove_adapter)
+        wrap(self._scheduler, "add_request", add_request)
+        wrap(self._core, "collective_rpc", call_workers)
+        wrap(self._core, "reset_prefix_cache", empty_cache)
+        wrap(self._core, "wake_up", wake_up)
+        wrap(self._core, "add_lora", add_adapter)
+        wrap(self._core, "remove_lora", remove_adapter)
 
     def time_steps(self, speed: Speed) -> None:
         """Times each step from its schedule to its result."""
@@ -236,8 +241,19 @@ class Engine:
             speed.end(numbers.pop(id(scheduler_output), None))
             return call(scheduler_output, *args, **kwargs)
 
-        _wrap(self._scheduler, "schedule", schedule)
-        _wrap(self._scheduler, "update_from_output", update)
+        wrap(self._scheduler, "schedule", schedule)
+        wrap(self._scheduler, "update_from_output", update)
+
+    def before_first_step(self, begin: Callable[[Any], None]) -> None:
+        """`begin` gets the scheduler's connector, which is still being constructed when the engine is found."""
+        waiting = [begin]
+
+        def schedule(call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+            if waiting:
+                waiting.pop()(self._scheduler.connector)
+            return call(*args, **kwargs)
+
+        wrap(self._scheduler, "schedule", schedule)
 
     def _position_in(self, step: Any) -> int | None:
         """Returns the middle of the longest piece of a prompt in a step that was just scheduled. None: it mostly decodes."""
@@ -263,7 +279,7 @@ class Engine:
             finally:
                 scheduler.processed_step_seq = processed
 
-        _wrap(scheduler, "reset_prefix_cache", reset)
+        wrap(scheduler, "reset_prefix_cache", reset)
 
     def take_blocks(self, request: Request) -> None:
         """Lets a request that has only loaded begin again, as after a failed load."""
@@ -281,10 +297,15 @@ class Engine:
                 tokens = max(0, tokens - tokens % aligned_to - overhang)
             return call(request_id, tokens, *args, **kwargs)
 
-        _wrap(self._scheduler.kv_cache_manager.coordinator, "remove_skipped_blocks", free_behind)
+        wrap(self._scheduler.kv_cache_manager.coordinator, "remove_skipped_blocks", free_behind)
 
     def block_tables(self, request_id: str) -> list[BlockTable]:
         return [BlockTable(blocks) for blocks in self._scheduler.kv_cache_manager.get_blocks(request_id).blocks]
+
+    def block_tokens(self) -> dict[int, int]:
+        """Returns the size of the blocks of each group in the prefix cache, by its number."""
+        managers = self._scheduler.kv_cache_manager.coordinator.single_type_managers
+        return {group: managers[group].block_size for group in self.kv_cache_config.prefix_cacheable_group_ids}
 
     @property
     def frees_after_steps(self) -> bool:
@@ -309,7 +330,7 @@ class Engine:
             return None
 
 
-def _wrap(owner: object, name: str, around: Callable[..., Any]) -> None:
+def wrap(owner: object, name: str, around: Callable[..., Any]) -> None:
     method = getattr(owner, name)
     # vLLM decodes the arguments of a remote call by the signature of the method, which `wraps` preserves.
     setattr(owner, name, functools.wraps(method)(functools.partial(around, method)))

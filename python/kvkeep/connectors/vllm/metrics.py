@@ -33,6 +33,7 @@ COUNTERS = {
     "save_abandoned_blocks": "Blocks whose save was cancelled because the engine reused them.",
     "save_busy_blocks": "Blocks that were not saved because too many saves were running.",
     "save_repeated_blocks": "Refused or abandoned blocks that a later attempt has saved.",
+    "unvouched_tokens": "Tokens that were not saved, because they depend on a load of another connector that failed or is not trusted.",
     "slow_steps": "Steps in which the connector used more than 5 ms of the scheduler's thread.",
     "errors": "Exceptions in the connector on the engine's threads. Each is a bug, and logged.",
     "sessions_appended": "Finished requests that were appended to their session.",

@@ -32,6 +32,8 @@ class Options(ConnectorOptions):
     """A GPU copies straight from and to the server's memory, if possible. False: blocks pass through a buffer."""
     persistent_sessions: bool = False
     """The blocks of sessions survive a power cut, but can be evicted."""
+    trusted_connectors: tuple[str, ...] = ()
+    """Further connectors that deliver what this engine would compute, by their `kv_connector`. See `provenance`."""
 
     def __post_init__(self) -> None:
         residence_of(self.locality)

@@ -30,6 +30,17 @@ def may_load(request) -> bool:
     return not request.skip_reading_prefix_cache
 
 
+def loading_methods(connector: Any) -> list[str]:
+    """Returns the methods with which vLLM gives a connector a load. Since 0.36, several can each load a range of one prompt."""
+    return [name for name in ("update_state_after_alloc", "update_state_after_alloc_for_range") if hasattr(connector, name)]
+
+
+def detached_states(step: Any) -> list[tuple[str, int]]:
+    """Returns the request and the block of each recurrent state that a step writes outside of the block tables, as it can since 0.36."""
+    groups = getattr(step, "mamba_prefill_checkpoints", None) or {}
+    return [(request_id, block) for states in groups.values() for request_id, (_, block) in states.items()]
+
+
 def layer_specs(group) -> list:
     """Returns the spec of each layer of a KV cache group."""
     if hasattr(group, "kv_cache_specs"):

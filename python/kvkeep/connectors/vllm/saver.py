@@ -17,6 +17,7 @@ from .layout import Shape
 from .lookups import Found
 from .messages import Save
 from .metrics import Stats
+from .provenance import EVERYTHING, Provenance
 from .request_state import RequestKeys, RequestState
 from .saves import Ended, Saves
 
@@ -33,12 +34,20 @@ class Saver:
     """Used by the scheduler's thread only."""
 
     def __init__(
-        self, shape: Shape, keys: RequestKeys, saves: Saves, handovers: Handovers, binding: Binding, stats: Stats
+        self,
+        shape: Shape,
+        keys: RequestKeys,
+        saves: Saves,
+        handovers: Handovers,
+        provenance: Provenance,
+        binding: Binding,
+        stats: Stats,
     ):
         self._shape = shape
         self._keys = keys
         self._saves = saves
         self._handovers = handovers
+        self._provenance = provenance
         self._binding = binding
         self._stats = stats
         self._checkpoints = Checkpoints(shape)
@@ -74,7 +83,7 @@ class Saver:
         self._checkpoints.ask_for_state(state, hit_tokens)
 
     def save(self, state: RequestState, tokens: int, block_ids: Tables) -> None:
-        full = self._keys.whole_blocks(state, state.limits.savable(state.request.num_computed_tokens + tokens))
+        full = self._savable(state, state.request.num_computed_tokens + tokens)
         if full <= state.saved or not self._keys.extend(state):
             return
         first = state.saved
@@ -88,6 +97,23 @@ class Saver:
         if self._shape.windows:
             for checkpoint, last in self._checkpoints.of_windows(state, full):
                 self._save_windows(state, tables, checkpoint, min(last, full))
+
+    def _savable(self, state: RequestState, tokens: int) -> int:
+        """Returns how many blocks within these tokens may be saved now."""
+        vouched = self._provenance.vouched_tokens(state.request)
+        return self._keys.whole_blocks(state, state.limits.savable(min(tokens, vouched)))
+
+    def count_unvouched(self, state: RequestState) -> None:
+        """For a request that has ended."""
+        request = state.request
+        if self._provenance.vouched_tokens(request) == EVERYTHING or not self._keys.extend(state):
+            return
+        computed = request.num_computed_tokens
+        blocks = self._keys.whole_blocks(state, state.limits.savable(computed))
+        tokens = max(0, blocks - max(state.saved, self._savable(state, computed))) * self._shape.tokens_per_block
+        self._stats.count("unvouched_tokens", tokens)
+        if tokens and (namespace := self._binding.usable) is not None:
+            namespace.report_prompt(None, blocks=0, own=0, unvouched_tokens=tokens)
 
     def _saved_by_others(self, state: RequestState, first: int, end: int) -> int:
         keys = self._keys.between(state, first, end)
@@ -122,7 +148,7 @@ class Saver:
         if request.status.name in ("FINISHED_LENGTH_CAPPED", "FINISHED_STOPPED"):
             # The key of a block that the last step has filled was unknown when that step was built.
             state.filled = (request.num_tokens - 1) // self._shape.tokens_per_block
-        savable = self._keys.whole_blocks(state, state.limits.savable(request.num_computed_tokens))
+        savable = self._savable(state, request.num_computed_tokens)
         end = min(max(state.saved, state.filled), savable)
         if not end or not self._keys.extend(state):
             return
@@ -143,7 +169,7 @@ class Saver:
         if not self._keys.extend(state):
             return
         for tokens in sorted({tokens for _, _, tokens in offers}):
-            end = self._keys.whole_blocks(state, state.limits.savable(tokens))
+            end = self._savable(state, tokens)
             # vLLM also offers the state that was just loaded.
             if end * shape.tokens_per_block == tokens and end != state.with_state:
                 blocks = {group: block for group, block, at in offers if at == tokens}

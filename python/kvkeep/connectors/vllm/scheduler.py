@@ -34,6 +34,7 @@ from .metrics import Stats
 from .options import Options
 from .probe import Probe
 from .prompt_report import PromptReport
+from .provenance import Provenance
 from .publisher import residence_of
 from .releases import may_load, mixes_up_adapters
 from .request_state import RequestKeys, RequestState
@@ -103,7 +104,9 @@ class SchedulerSide:
         self._probe = Probe(engine, binding, shape.aligned_to, options.tolerance, options.max_lookup_seconds, self.stats.count)
         self._sharing = Sharing(adapters, self._probe, options.max_lookup_seconds, self.stats.count, self._forget_loads)
         self._keys = RequestKeys(shape, self._sharing)
-        self._saver = Saver(shape, self._keys, self._saves, self._handovers, binding, self.stats)
+        provenance = Provenance(engine if options.save else None, options.trusted_connectors)
+        provenance.watch(lambda connector: connector._kv_transfer_config is vllm_config.kv_transfer_config)
+        self._saver = Saver(shape, self._keys, self._saves, self._handovers, provenance, binding, self.stats)
         if engine is not None:
             workers = engine.workers(vllm_config.kv_transfer_config.kv_connector_extra_config)
             engine.before_reset(functools.partial(self._release_blocks, workers, is_alone))
@@ -276,6 +279,7 @@ class SchedulerSide:
         self._handovers.end(request.request_id)
         if self._saves_rest:
             self._saver.save_rest(state, self._engine.block_tables)
+        self._saver.count_unvouched(state)
         self._sharing.finish(state.share)
         if self._announcer is not None and (suffix := self._sharing.suffix(state.share)) is not None:
             self._announcer.add(request, suffix)

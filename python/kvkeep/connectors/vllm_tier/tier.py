@@ -11,7 +11,7 @@ thread, so they do not wait. Two other threads make the calls that wait. docs/en
 
 A chunk has all layers and ranks, so engines with different numbers of ranks share blocks only with vLLM's
 `canonical_layout`, or with MLA. The tier exports only the metrics `tier_probe_mismatches_total`,
-`tier_resets_total` and `tier_unshared_requests_total`.
+`tier_resets_total`, `tier_unshared_requests_total` and `tier_unvouched_tokens_total`.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ import queue
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 
 import kvkeep
@@ -40,7 +40,7 @@ from ..hints import HintReader, SessionHints, in_envelope
 from ..identity import Identity, Named, Unknown, digest_of
 from ..leases import look_up
 from ..memory import Chunks
-from ..option_values import Default, microseconds, seconds, switch, time_limit
+from ..option_values import Default, microseconds, names, seconds, switch, time_limit
 from ..speed import Speed
 
 _import_error = None
@@ -66,11 +66,13 @@ try:
     from ..vllm.lookups import request_name
     from ..vllm.metrics import COUNTERS
     from ..vllm.probe import Probe
+    from ..vllm.provenance import Provenance
     from ..vllm.publisher import residence_of
     from ..vllm.releases import Unsupported
     from ..vllm.segments import Spacing
     from ..vllm.settings import adapter_settings_of
     from ..vllm.sharing import Share, Sharing
+    from .host_pool import HostPool
     from .releases import CAN_RELEASE_LATER, AsyncLookupManager, TierRequestContext, has_memory, keys_of, origin_of_event
     from .values import chunk_layouts
 except Exception as e:
@@ -86,7 +88,7 @@ _MAX_LOOKUP = 1.0
 _SETTLE_EVERY = 0.05
 _MAX_TOUCHES_WAITING = 64
 """Maximum number of requests whose touches wait for the server. Further touches are dropped: only the eviction policy uses them."""
-_COUNTERS = {f"vllm:kvkeep_tier_{name}": name for name in ("unshared_requests", "resets", "probe_mismatches")}
+_COUNTERS = {f"vllm:kvkeep_tier_{name}": name for name in ("unshared_requests", "resets", "probe_mismatches", "unvouched_tokens")}
 
 
 @dataclass(slots=True)
@@ -156,7 +158,8 @@ class KVKeepTier(SecondaryTierManager, metaclass=guard.Guarded):
     `endpoint`, `namespace`, `weights_id`, `update_weights`, `tolerance`, `lease_seconds`, `prefill_us_per_token` and `any_version` are the options
     of the connector (`kvkeep.connectors.vllm.options`). `max_transfer_seconds`: a load or save fails after this time. Unless it is set, only
     the time without progress counts. `adapters`: weights ids of LoRA adapters, by name; the others are computed from their files.
-    `locality` and `access_mode`: as for vLLM's own tiers (docs/engines/vllm.md).
+    `locality` and `access_mode`: as for vLLM's own tiers (docs/engines/vllm.md). `trusted_connectors`: as for the connector, and it
+    can also name other secondary tiers by their `type`.
     """
 
     _way = guard.VLLM_TIER
@@ -182,6 +185,7 @@ class KVKeepTier(SecondaryTierManager, metaclass=guard.Guarded):
         max_transfer_seconds: float | str = 10.0,
         prefill_us_per_token: int | str = 0,
         tolerance: float | None = None,
+        trusted_connectors: Sequence[str] | str = (),
         backpressure_detector=None,
         parent_ctx=None,
     ):
@@ -210,6 +214,11 @@ class KVKeepTier(SecondaryTierManager, metaclass=guard.Guarded):
         self._values: dict[int, kvkeep.ValueLayout | None] = {}
         self._not_finite = NotFiniteWarning(log)
         self._residence = residence_of(self.locality and self.locality.value)
+        may_save = self._binding is not None and access_mode != "read"
+        provenance = Provenance(self._engine if may_save else None, names("trusted_connectors", trusted_connectors))
+        self._chunk_tokens = {group.group_id: tokens for group, tokens in zip(config.groups, self._tokens_per_chunk)}
+        self._pool = HostPool(provenance, self._request_of, self._chunk_tokens, primary_kv_view.shape[0])
+        self._pool.watch(self)
         if self._binding is not None:
             self._start_sharing(self._binding, config, adapters, tolerance, access_mode)
         # vLLM's host memory can have several files.
@@ -250,12 +259,11 @@ class KVKeepTier(SecondaryTierManager, metaclass=guard.Guarded):
             engine.watch(self._sharing)
             engine.time_steps(self._speed)
             if engine.publishes_events and access_mode != "write":
-                self._start_announcer(engine, binding, config)
+                self._start_announcer(engine, binding)
 
-    def _start_announcer(self, engine: Engine, binding: Binding, config) -> None:
-        sizes = {group.group_id: tokens for group, tokens in zip(config.groups, self._tokens_per_chunk)}
+    def _start_announcer(self, engine: Engine, binding: Binding) -> None:
         with contextlib.suppress(Unsupported):
-            if spacing := Spacing.of(engine.config, engine.kv_cache_config, sizes):
+            if spacing := Spacing.of(engine.config, engine.kv_cache_config, self._chunk_tokens):
                 self._announcer = Announcer(engine, binding, spacing, 0, self._residence, self._sharing.has_ended)
                 self._announced_group = make_offload_key(b"", spacing.group)
 
@@ -286,6 +294,9 @@ class KVKeepTier(SecondaryTierManager, metaclass=guard.Guarded):
                 share = Share(None) if self._engine and self._engine.config.lora_config else self._sharing.admit_plain()
             state = self._requests[req_context.req_id] = _Request(req_context.req_id, share, hints, request=request)
         return state
+
+    def _request_of(self, req_context) -> object | None:
+        return self._state(req_context).request if self._sharing is not None else None
 
     # Lookups.
 
@@ -351,7 +362,7 @@ class KVKeepTier(SecondaryTierManager, metaclass=guard.Guarded):
         if self._probe is not None and self._probe.is_request(job_metadata.req_context.req_id):
             self._read_probe(job_metadata)
             return
-        keys = list(job_metadata.keys)
+        keys = self._vouched_keys(job_metadata)
 
         def submit(common: tuple, suffix: bytes) -> int | None:
             context = job_metadata.req_context
@@ -368,6 +379,15 @@ class KVKeepTier(SecondaryTierManager, metaclass=guard.Guarded):
 
         self._submit(job_metadata, keys, submit)
 
+    def _vouched_keys(self, job: TransferJob) -> list[bytes]:
+        """Counts the others."""
+        unvouched = self._pool.unvouched_among(job.keys, job.req_context)
+        tokens = self._tokens_per_chunk[0] * sum(get_offload_group_idx(key) == self._group for key in unvouched)
+        if tokens and self._suffix(job.req_context) is not None:
+            self._counts["unvouched_tokens"] += tokens
+            self._namespace.report_prompt(None, blocks=0, own=0, unvouched_tokens=tokens)
+        return [key for key in job.keys if key not in unvouched]
+
     def _read_probe(self, job: TransferJob) -> None:
         for key, chunk in zip(job.keys, job.chunk_ids):
             if (get_offload_group_idx(key), job.req_context.get_offload_key_position(key)) == (self._group, self._probe.tokens):
@@ -378,6 +398,7 @@ class KVKeepTier(SecondaryTierManager, metaclass=guard.Guarded):
     @_safely(_fail)
     def submit_load(self, job_metadata: TransferJob) -> None:
         keys = list(job_metadata.keys) if has_memory(job_metadata) else []
+        self._pool.forget(keys)
         self._submit(
             job_metadata,
             keys,
@@ -390,7 +411,8 @@ class KVKeepTier(SecondaryTierManager, metaclass=guard.Guarded):
         ticket = None
         if keys and (suffix := self._suffix(job.req_context)) is not None:
             try:
-                buffers = self._chunks.buffers([int(chunk) for chunk in job.chunk_ids])
+                chunks = dict(zip(job.keys, job.chunk_ids))
+                buffers = self._chunks.buffers([int(chunks[key]) for key in keys])
                 stored = _stored_keys(keys, self._state(job.req_context), job.req_context)
                 ticket = submit((b"".join(stored), *buffers), suffix)
             except (kvkeep.Error, TypeError, ValueError):

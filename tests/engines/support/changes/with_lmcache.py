@@ -71,7 +71,7 @@ def prepare():
     type(current_platform).register_triton_kernel_overrides = classmethod(lambda _: None)
 
 
-def _start_servers(ports, l2, before):
+def start_servers(ports, l2, before):
     """Runs in the process of the engine, with which the servers are killed."""
     for port in ports:
         process = multiprocessing.get_context("fork").Process(target=serve, args=(port, l2))
@@ -85,7 +85,7 @@ def _start_servers(ports, l2, before):
 def engine(bench, log, *, connector=OURS, servers=1, adapter_params=None, l2=None, before=None, **settings):
     ports = [free_port() for _ in range(servers)]
     adapter_params = {"endpoint": bench.server.endpoint} | (adapter_params or {})
-    before = functools.partial(_start_servers, ports, l2 or adapter(adapter_params), before)
+    before = functools.partial(start_servers, ports, l2 or adapter(adapter_params), before)
     # The last release has no connector of its own.
     connector = THEIRS if "package" in settings else connector
     return QuickEngine(log, transfer(ports, connector), before=before, environment=ENVIRONMENT, **settings)

@@ -145,6 +145,11 @@ def control(scheduler, kind, **fields):
 
 def submit(scheduler, seed=1, length=LENGTH, **more):
     """Adds a prompt to the queue, and returns SGLang's `Req`."""
+    send_prompt(scheduler, seed, length, **more)
+    return scheduler.waiting_queue[-1]
+
+
+def send_prompt(scheduler, seed, length, **more):
     from sglang.srt.sampling.sampling_params import SamplingParams
 
     params = SamplingParams(max_new_tokens=NEW_TOKENS, temperature=0, ignore_eos=True)
@@ -154,7 +159,6 @@ def submit(scheduler, seed=1, length=LENGTH, **more):
     fields |= {"return_logprob": False, "logprob_start_len": -1, "top_logprobs_num": 0, "stream": False}
     fields |= {"rid": f"request {scheduler.test_requests}", "input_ids": array("q", prompt(seed, length))}
     send(scheduler, "TokenizedGenerateReqInput", sampling_params=params, **fields | more)
-    return scheduler.waiting_queue[-1]
 
 
 def finish(scheduler, request):

@@ -1,4 +1,4 @@
-"""Watches SGLang for changes of weights and adapters, after which stored pages no longer fit.
+"""Watches SGLang for changes of weights and adapters, after which stored pages no longer fit, and for pages that it has not computed.
 
 SGLang tells a backend nothing about new weights or adapters. Each rank's `Scheduler` creates its backend, which
 therefore finds it on the stack. This module is the only one that touches it.
@@ -13,18 +13,20 @@ import logging
 import os
 import sys
 import time
+import traceback
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
 import torch
+from sglang.srt.disaggregation.utils import _is_fake_transfer
 from sglang.srt.runtime_context import get_context
 
 from ..comparison import sample_of
 from ..identity import digest_of
 from ..speed import Speed
 from .adapters import Adapters
-from .identity import resolved
+from .identity import resolved, typed_arguments
 from .sharing import Sharing
 
 log = logging.getLogger("sglang.kvkeep")
@@ -49,6 +51,7 @@ MAY_CHANGE_WEIGHTS = (
 )
 """After these requests and after each flush, a sample shows whether the weights have changed."""
 _NEW_ADAPTER = ("LoadLoRAAdapterReqInput", "LoadLoRAAdapterFromTensorsReqInput")
+_BACKEND = "hicache_storage_backend"
 _STEP = "_kvkeep_step"
 """The attribute of a batch's result that has its number in `Speed`."""
 
@@ -64,7 +67,7 @@ class Engine:
         secret = digest_of([_agree_on_secret(scheduler.tp_cpu_group), dp_rank])
         self.sharing = Sharing(secret)
         self.adapters = Adapters(adapter_ids, self.started_ns, secret)
-        _wrap(scheduler, "_maybe_namespace_elastic_radix_cache", self._name_adapter)
+        _wrap(scheduler, "_maybe_namespace_elastic_radix_cache", self._extend_key)
         self.speed = Speed()
         _wrap(scheduler, "run_batch", self._begin_step)
         _wrap(scheduler, "process_batch_result", self._end_step)
@@ -73,6 +76,8 @@ class Engine:
             if any({"model_path", "weight_version"} & set(fields) for _, fields in get_context().overrides_log()):
                 # The backend is attached to an engine whose weights were replaced earlier.
                 self.sharing.on_new_weights()
+            if _had_another_backend(scheduler):
+                self.sharing.on_other_backend()
         else:
             _wrap(scheduler, "init_request_dispatcher", self._watch_afterwards)
 
@@ -114,6 +119,8 @@ class Engine:
         finally:
             if kind in MAY_CHANGE_WEIGHTS:
                 self._check_weights()
+            elif kind == "AttachHiCacheStorageReqInput":
+                self._check_backend()
             elif kind == LAST_OF_UPDATE:
                 # It only packs the weights again. If the cache was flushed before, no further flush follows.
                 self._sample = self._sample_weights() or self._sample
@@ -122,7 +129,13 @@ class Engine:
         result = call(*args, **kwargs)
         self._check_weights()
         self.sharing.on_empty_cache()
+        self._check_backend()
         return result
+
+    def _check_backend(self) -> None:
+        backend = getattr(getattr(self._scheduler.tree_cache, "cache_controller", None), "storage_backend", None)
+        if backend is not None and not type(backend).__module__.startswith("kvkeep."):
+            self.sharing.on_other_backend()
 
     def _begin_step(self, call: Callable[..., Any], batch: Any, *args: Any, **kwargs: Any) -> Any:
         number = self.speed.begin(batch.extend_num_tokens or 0) if batch.forward_mode.is_extend() else None
@@ -137,9 +150,12 @@ class Engine:
         self.speed.end(getattr(result, _STEP, None))
         return processed
 
-    def _name_adapter(self, call: Callable[..., Any], request: Any, *args: Any, **kwargs: Any) -> Any:
+    def _extend_key(self, call: Callable[..., Any], request: Any, *args: Any, **kwargs: Any) -> Any:
         if suffix := self.adapters.suffix(request.lora_id):
             request.extra_key = (request.extra_key or "") + suffix
+        if resolved("disaggregation_mode") == "decode" and _is_fake_transfer(request):
+            # Warm-ups and benchmarks continue a prompt that nobody has computed, and SGLang offloads their answers.
+            request.extra_key = (request.extra_key or "") + "|kvkeep-fake-transfer"
         return call(request, *args, **kwargs)
 
     def _check_weights(self) -> None:
@@ -159,6 +175,15 @@ class Engine:
         except Exception:
             log.exception("kvkeep: the weights could not be sampled")
             return self._sample or b"unreadable"
+
+
+def _had_another_backend(scheduler: Any) -> bool:
+    """Call this while KVKeep's first backend is created, which a decode engine does late in its constructor."""
+    frames = (frame for frame, _ in traceback.walk_stack(None))
+    if any(frame.f_code.co_name == "__init__" and frame.f_locals.get("self") is scheduler for frame in frames):
+        return False
+    attached = (fields.get(_BACKEND) for _, fields in get_context().overrides_log())
+    return bool(getattr(typed_arguments(), _BACKEND, None)) or any(attached)
 
 
 def _wrap(owner: object, name: str, around: Callable[..., Any]) -> None:

@@ -22,6 +22,8 @@ class Sharing:
         self.resets = 0
         self.salt: bytes | None = b""
         """What follows SGLang's hash in a key. Not empty: no other engine finds the page. None: neither load nor save."""
+        self.has_foreign_pages = False
+        """SGLang's own cache can contain pages that another backend has loaded, from which any later page can be computed."""
 
     def on_new_weights(self) -> None:
         """Call this before the weights change. A page does not reveal which weights it belongs to, so all of them are
@@ -34,7 +36,11 @@ class Sharing:
         if self.salt is not None:
             self._renew()
 
+    def on_other_backend(self) -> None:
+        self.has_foreign_pages = True
+
     def on_empty_cache(self) -> None:
+        self.has_foreign_pages = False
         if self._has_stale_cache:
             self._has_stale_cache = False
             self._renew()

@@ -108,6 +108,11 @@ class KVKeepStorage(HiCacheStorage, metaclass=guard.Guarded):
             )
         if self._engine is None and typed_arguments() is not None:
             log.warning("kvkeep: SGLang's scheduler was not found, so new weights and adapters are not noticed")
+        if self._sharing.has_foreign_pages and storage_config.tp_rank == 0:
+            log.warning(
+                "kvkeep: no pages are saved until you flush SGLang's cache (POST /flush_cache), because it can contain "
+                "pages that the previous storage backend has loaded"
+            )
         rank = f"sglang {storage_config.tp_rank}/{storage_config.tp_size}"
         self._client = kvkeep.Client(
             self._options.endpoint, name=rank, liveness_timeout=self._options.liveness_timeout_seconds
@@ -303,6 +308,11 @@ class KVKeepStorage(HiCacheStorage, metaclass=guard.Guarded):
         if not (usable := self._usable(name, keys, self._options.max_save_seconds)):
             return [False] * len(keys)
         pool, salt = usable
+        if self._sharing.has_foreign_pages:
+            if self._counts_tokens(pool):
+                tokens = len(keys) * self.mem_pool_host.page_size
+                pool.namespace.report_prompt(None, blocks=0, own=0, unvouched_tokens=tokens)
+            return [False] * len(keys)
         before = extra_info.prefix_keys if extra_info else None
         call = self._call(self._options.max_save_seconds, extra_info)
         # No process can find salted pages after the end of this one.

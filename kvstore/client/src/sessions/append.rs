@@ -3,7 +3,9 @@
 use bytes::Bytes;
 use kvkeep_core::session::{MAX_EDIT_BLOCKS, SessionRevision};
 use kvkeep_proto::v1;
-use kvkeep_wire::sessions::{Append, Appended, append_in_steps, is_one_step, revision_from_proto, revision_to_proto};
+use kvkeep_wire::sessions::{
+    Append, Appended, TOKENS_PER_CALL, append_in_steps, is_one_step, revision_from_proto, revision_to_proto,
+};
 
 use crate::call::Call;
 use crate::error::Result;
@@ -57,14 +59,15 @@ impl Sessions {
             if_revision: revision_to_proto(revision),
             is_large: true,
         };
-        let reply = self.ask(&self.with_time_for(append.keys.len(), call), request).await?;
+        let reply = self.ask(&self.with_time_for(&append.token_ids, &append.keys, call), request).await?;
         let v1::AppendSessionReply { blocks, tokens, repeated, copies, wanted_copies, revision } = reply;
         Ok((Appended { blocks, tokens, repeated, copies, wanted_copies }, revision_from_proto(&revision)?))
     }
 
-    /// Gives a call without a deadline the default one for each batch of blocks, since they may have to be written to disk.
-    pub(super) fn with_time_for(&self, blocks: usize, call: &Call) -> Call {
-        let batches = u32::try_from(blocks.div_ceil(self.ns.batch())).unwrap_or(u32::MAX).max(1);
+    /// Gives a call without a deadline the default one for each batch of token ids or blocks, since they have to be written to disk.
+    pub(super) fn with_time_for(&self, token_ids: &[u32], keys: &[Bytes], call: &Call) -> Call {
+        let batches = 1 + token_ids.len() / TOKENS_PER_CALL + keys.len() / self.ns.batch();
+        let batches = u32::try_from(batches).unwrap_or(u32::MAX);
         let default = || self.ns.client.shared.within(call).saturating_mul(batches);
         call.clone().within(call.deadline.unwrap_or_else(default))
     }

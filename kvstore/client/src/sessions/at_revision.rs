@@ -64,7 +64,7 @@ impl<'a> SessionAt<'a> {
     /// As [`Sessions::save`], for an open session. So that it can be repeated, it also succeeds if the session has exactly these token ids.
     pub async fn save(&self, conversation: &Conversation, replace: bool, call: &Call) -> Result<Saved> {
         let sessions = self.sessions()?;
-        let call = sessions.with_time_for(conversation.keys.len(), call);
+        let call = sessions.with_time_for(&conversation.token_ids, &conversation.keys, call);
         sessions.save_at(self.id, (conversation, replace), self.revision, &AtomicU32::new(0), &call).await
     }
 

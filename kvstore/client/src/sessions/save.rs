@@ -72,7 +72,8 @@ impl Sessions {
         if !self.has_revisions() || !fits_one_call(&conversation.token_ids, &conversation.keys, &[]) {
             return in_steps.in_steps(id, conversation).await;
         }
-        let until = Instant::now() + self.ns.client.shared.within(&self.with_time_for(conversation.keys.len(), call));
+        let whole = self.with_time_for(&conversation.token_ids, &conversation.keys, call);
+        let until = Instant::now() + self.ns.client.shared.within(&whole);
         let rest = || call.clone().within(until.saturating_duration_since(Instant::now()));
         let (opened, _) = self.open_as(id, &options.open, how, &rest()).await?;
         // The open can have reached another server than the last call.

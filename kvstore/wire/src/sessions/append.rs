@@ -8,7 +8,7 @@ use kvkeep_core::{Error, ErrorKind, Result};
 use kvkeep_proto::v1::{self, ContentPart};
 
 /// Maximum number of token ids per call.
-const TOKENS_PER_CALL: usize = 64 << 10;
+pub const TOKENS_PER_CALL: usize = 64 << 10;
 /// Maximum number of content parts per call.
 const CONTENT_PER_CALL: usize = 1024;
 

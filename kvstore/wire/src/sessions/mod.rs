@@ -9,7 +9,7 @@ mod info;
 mod port;
 mod save;
 
-pub use append::{Append, Appended, append_in_steps, is_one_step, token_pieces};
+pub use append::{Append, Appended, TOKENS_PER_CALL, append_in_steps, is_one_step, token_pieces};
 pub use branches::{
     MAX_BRANCHES, MAX_PENDING_MS, PrunedBranches, Transcript, branches_among, common_length, prune_branches,
 };

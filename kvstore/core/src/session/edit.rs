@@ -48,7 +48,7 @@ impl SessionTable {
 
     fn note_edits(&mut self, writes: &mut Vec<Write>) {
         if !std::mem::replace(&mut self.has_edits, true) {
-            writes.push(Write::Put(stored::HAS_EDITS_KEY.to_vec(), stored::encode(&true)));
+            writes.push(Write::Put(stored::HAS_EDITS_KEY.to_vec(), vec![EDIT_VERSION as u8]));
         }
     }
 

@@ -15,7 +15,7 @@
 //!
 //! The garbage collection epochs of all nodes are one value in postcard, under the key `FF FF`. The log index of the last
 //! departure in a bucket of names is under `FF FE` and the bucket's number, and `FF FD` records that a session has left.
-//! `FF FB` records that a session has been edited in one command.
+//! `FF FB`, followed by zeros, records that an edit has been applied. Its value is the version of the commands, 8.
 //!
 //! The uid is random, and the slot is bits 32 and up of the FNV-1a hash of namespace (little-endian) and id, modulo 1,024. The
 //! state is damaged if runs or texts have a gap or disagree with their head, or if two sessions share a name. Only nodes with
@@ -47,8 +47,9 @@ pub(super) const DEPARTURES_KEY: [u8; 2] = [0xFF, 0xFE];
 pub(super) const HAS_LEFT_KEY: [u8; 2] = [0xFF, 0xFD];
 /// This key exists once the blocks of a session have left without its record.
 pub(super) const BLOCKS_LEFT_KEY: [u8; 2] = [0xFF, 0xFC];
-/// This key exists once an edit has been applied.
-pub(super) const HAS_EDITS_KEY: [u8; 2] = [0xFF, 0xFB];
+/// This key exists once an edit has been applied. It has the form of a head's key, and its value begins with a version above that of
+/// any head, so that releases without edits refuse the state as that of a newer one.
+pub(super) const HAS_EDITS_KEY: [u8; KEY_BYTES] = *b"\xFF\xFB\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0";
 
 /// The kind of a stored value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

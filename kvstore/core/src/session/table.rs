@@ -128,7 +128,7 @@ impl SessionTable {
             return Ok(());
         }
         if key == stored::HAS_EDITS_KEY {
-            self.has_edits = stored::decode(value)?;
+            self.has_edits = true;
             return Ok(());
         }
         if self.departures.load(key, value)? {

@@ -8,9 +8,8 @@ import pytest
 from conftest import TOKENS, eventually, layout
 from test_branches import PART, archived_tokens, keys_of, open_namespace, put, say, start_with, stored, text
 
-# A reply has at most 262,144 token ids, and a plain append at most 512 keys.
+# A reply and a plain append have at most 262,144 token ids.
 SEVERAL_PAGES = 300_000
-SEVERAL_BATCHES = 600
 
 
 @pytest.fixture
@@ -114,7 +113,7 @@ def test_a_deletion_at_a_revision_also_deletes_the_archived_copies(monkeypatch, 
 def test_a_long_append_is_made_whole_or_not_at_all(ns):
     s = ns.sessions
     ids = text(1, SEVERAL_PAGES)
-    keys = [b"%032d" % n for n in range(SEVERAL_BATCHES)]
+    keys = [b"%032d" % n for n in range(20)]
     s.open("bob", durability="durable")
     put(ns, keys[:-1])
     refused("conflict", s.append, "bob", keys, from_block=0, token_ids=ids)

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use kvkeep_client::sessions::{Append, Appended, OpenSession, Restore};
+use kvkeep_client::sessions::{Append, Appended, Conversation, OpenSession, Restore, SaveOptions};
 use kvkeep_client::{Call, Namespace};
 use kvkeep_core::Durability;
 use kvkeep_tests::blocks::{found, namespace, store};
@@ -62,6 +62,38 @@ async fn a_session_continues_on_every_node() {
     }
     assert!(all[2].sessions().delete("chat", &call).await.unwrap());
     assert!(all[0].sessions().get("chat", &call).await.is_err());
+}
+
+/// A replica gets the parts of such an edit in several requests.
+#[tokio::test]
+async fn a_long_edit_survives_its_node_and_the_next_one_needs_no_word_from_it() {
+    const BLOCKS: usize = 4200;
+    let mut cluster = Cluster::start(3, Options::default());
+    cluster.wait_for_voters(&[1, 2, 3]).await;
+    let layout = layouts::plain(64);
+    let ns = namespace(&cluster.nodes[2].client().await, &layout).await;
+    let call = Call::default().within(kvkeep_waiting::patience());
+    let mut options = SaveOptions::default();
+    options.open.durability = Some(Durability::Durable);
+    let keys = payload::prefix(1, BLOCKS as _);
+    store(&ns, &keys, 64, Durability::Cached).await;
+    let short = Conversation::new(vec![1; 20], Vec::new(), 16);
+    ns.sessions().save("chat", &short, &options, &call).await.unwrap();
+    let long = Conversation::new(vec![2; 16 * BLOCKS], keys, 16);
+    let saved = ns.sessions().save("chat", &long, &options, &call).await.unwrap();
+    assert_eq!((saved.session.appends, saved.appended.copies), (2, 2));
+
+    cluster.nodes[2].kill();
+    cluster.nodes[1].kill();
+    cluster.nodes[1].restart();
+    let ns = namespace(&cluster.nodes[1].client().await, &layout).await;
+    let sessions = ns.sessions();
+    let session = eventually("the group has a leader", async || sessions.get("chat", &call).await).await;
+    assert_eq!(sessions.tokens_all(&saved.branch.unwrap(), &call).await.unwrap().ids, short.token_ids);
+    let restored = sessions.restore("chat", &Restore::default(), &call).await.unwrap().finish().await.unwrap();
+    assert_eq!(restored.usable_blocks, BLOCKS as u64);
+    // The lost node cannot announce its version to the restarted one.
+    assert_eq!(sessions.at("chat", session.revision()).truncate(1, false, &call).await.unwrap().blocks, 1);
 }
 
 /// The first node leads the raft groups. After its loss, the others elect a new leader, and nothing that was acknowledged is

@@ -1,12 +1,79 @@
-//! The server saves a conversation as the SDK does.
+//! The server saves a conversation in one change, with the result of the steps that clients take for older servers.
 
 use bytes::Bytes;
-use kvkeep_client::sessions::{Conversation, SaveOptions};
-use kvkeep_client::{Call, Sessions, convert};
+use kvkeep_client::sessions::{Append, Appended, Conversation, ManifestBlock, SaveOptions};
+use kvkeep_client::{Call, Error, ErrorKind, OpenSession, Result, SessionHint, SessionInfo, Sessions, convert};
 use kvkeep_core::Durability;
 use kvkeep_proto::v1;
 use kvkeep_tests::raw::Raw;
 use kvkeep_tests::{Node, Options, layouts, payload};
+use kvkeep_wire::sessions::{SavePort, save};
+use rand::rngs::StdRng;
+use rand::{Rng as _, SeedableRng as _};
+
+/// Takes the steps of a save for a durable session.
+struct Steps(Sessions, Call);
+
+fn durable() -> OpenSession {
+    OpenSession { durability: Some(Durability::Durable), ..OpenSession::default() }
+}
+
+#[tonic::async_trait]
+impl SavePort for Steps {
+    type Error = Error;
+
+    fn refusal(error: &Error) -> Option<kvkeep_core::ErrorKind> {
+        if let ErrorKind::Refused(kind) = error.kind() { Some(kind) } else { None }
+    }
+
+    fn field<'e>(error: &'e Error, name: &str) -> Option<&'e str> {
+        error.context().find(|(field, _)| *field == name).map(|(_, value)| value)
+    }
+
+    async fn open(&self, id: &str) -> Result<SessionInfo> {
+        Ok(self.0.open(id, &durable(), &self.1).await?.0)
+    }
+
+    async fn get(&self, id: &str) -> Result<SessionInfo> {
+        self.0.get(id, &self.1).await
+    }
+
+    async fn token_ids(&self, id: &str) -> Result<Vec<u32>> {
+        Ok(self.0.tokens_all(id, &self.1).await?.ids)
+    }
+
+    async fn manifest(&self, id: &str) -> Result<Vec<ManifestBlock>> {
+        self.0.manifest_all(id, &self.1).await
+    }
+
+    async fn branches(&self, id: &str) -> Result<Vec<SessionInfo>> {
+        self.0.branches(id, &self.1).await
+    }
+
+    async fn append(&self, id: &str, append: &Append) -> Result<Appended> {
+        self.0.append(id, append, &self.1).await
+    }
+
+    async fn fork(&self, id: &str, to: &str) -> Result<()> {
+        self.0.fork(id, to, None, &self.1).await.map(drop)
+    }
+
+    async fn truncate(&self, id: &str, blocks: u64, keep_tokens: bool) -> Result<()> {
+        self.0.truncate(id, blocks, keep_tokens, &self.1).await.map(drop)
+    }
+
+    async fn close(&self, id: &str) -> Result<SessionInfo> {
+        self.0.close(id, &self.1).await
+    }
+
+    async fn delete(&self, id: &str, _superseded: bool) -> Result<()> {
+        self.0.delete(id, &self.1).await.map(drop)
+    }
+
+    async fn set_priority(&self, id: &str, priority: i32) -> Result<()> {
+        self.0.hint(id, &[SessionHint::Priority(priority)], &self.1).await.map(drop)
+    }
+}
 
 /// Returns the token ids and the keys of a session and its branches, sorted.
 async fn contents(sessions: &Sessions, id: &str) -> Vec<(bool, Vec<u32>, Vec<Option<Bytes>>)> {
@@ -54,6 +121,42 @@ async fn a_save_over_grpc_leaves_what_a_save_of_the_sdk_leaves() {
         totals = (totals.0 + got.0, totals.1 + got.1, totals.2 + got.2);
     }
     assert_eq!(totals, (4, 11, 2));
+}
+
+#[tokio::test]
+async fn random_saves_leave_what_their_steps_leave() {
+    let mut random = StdRng::seed_from_u64(kvkeep_tests::seed("random_saves_leave_what_their_steps_leave"));
+    let node = Node::start(Options::default());
+    let layout = layouts::plain(4096);
+    let ns = super::namespace(&node.client().await, &layout).await;
+    let steps = Steps(ns.sessions(), Call::default());
+    let Steps(sessions, call) = &steps;
+    let mut said = vec![Vec::<u32>::new()];
+    for turn in 0..kvkeep_tests::rounds(60) {
+        let mut ids = said[random.random_range(said.len().saturating_sub(4)..said.len())].clone();
+        if random.random_bool(0.5) {
+            ids.truncate(random.random_range(0..=ids.len()));
+        }
+        ids.extend((0..random.random_range(0..3) * 11).map(|_| turn as u32));
+        // The same token ids can have another image, and the last blocks can be left out.
+        let image = u8::from(random.random_ratio(1, 6));
+        let key = |end: usize| {
+            Bytes::from(format!("{image} {end} {}", crc32fast::hash(format!("{:?}", &ids[..end]).as_bytes())))
+        };
+        let blocks =
+            (ids.len() / layout.tokens_per_block as usize).saturating_sub(usize::from(random.random_ratio(1, 6)));
+        let keys: Vec<_> = (1..=blocks).map(|n| key(n * layout.tokens_per_block as usize)).collect();
+        ns.put(&super::put_of(&keys, 4096, Durability::Cached), call).await.unwrap();
+        let conversation = Conversation::new(ids.clone(), keys, layout.tokens_per_block);
+        let mut options = SaveOptions::default();
+        options.open = durable();
+        options.replace = random.random_ratio(1, 5);
+        let expected = save(&steps, "steps", &conversation, options.replace).await.unwrap();
+        let saved = sessions.save("at once", &conversation, &options, call).await.unwrap();
+        assert_eq!(contents(sessions, "at once").await, contents(sessions, "steps").await, "turn {turn}");
+        assert_eq!((saved.branch.is_some(), saved.dropped.len()), (expected.branch.is_some(), expected.dropped.len()));
+        said.push(ids);
+    }
 }
 
 #[tokio::test]

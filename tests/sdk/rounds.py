@@ -16,9 +16,9 @@ from testbed import Kvkeepd, clean_environment, free_port, own_host, program, si
 SEQUENCES = 25
 PHASES = 6
 GRACE_MS = 100
-LIVENESS_SECONDS = 0.3
+BRIEF_SECONDS = 0.3
 FORGETTING_SECONDS = 0.5
-"""Longer than both: a client gives its server up, and a server ends an instance without connections."""
+"""Longer than both: a call with a brief deadline is abandoned, and a server ends an instance without connections."""
 FAILURES = {
     "pause_server": 3,
     "pause_clients": 3,

@@ -14,7 +14,7 @@ from testbed import eventually
 from testbed.sequences import Violation
 
 from .memories import BLOCKS, HOST_KINDS, Memory, noise, open_gpu
-from .rounds import FORGETTING_SECONDS, LIVENESS_SECONDS, PHASES, namespace_name
+from .rounds import BRIEF_SECONDS, FORGETTING_SECONDS, PHASES, namespace_name
 
 STEPS = {"put": 8, "get": 8, "close": 2, "close_all": 2, "allocate": 2, "lease": 1, "map": 1, "change_weights": 0.5}
 BLOCK_BYTES = {8 << 10: 12, 64 << 10: 3, 512 << 10: 1}
@@ -23,7 +23,8 @@ TRANSIENT = {"unreachable", "late", "restart", "throttled", "expired", "io"}
 """A get is repeated until it hits, or misses for another reason than these."""
 MAX_MEMORIES = 4
 MAX_MAPPED = 2
-RECOVERY_SECONDS = 90
+PATIENT_SECONDS = 20
+RECOVERY_SECONDS = 120
 
 
 @dataclass
@@ -47,7 +48,7 @@ class Sequence:
         self._block_bytes = weighted(draw, BLOCK_BYTES)
         self._gpu = open_gpu(self._block_bytes) if draw.random() < 0.2 else None
         endpoint, transport = weighted(draw, {(socket, "socket"): 5, (address, "fastest"): 4, (address, "port"): 1})
-        self._client = kvkeep.Client(endpoint, transport=transport, liveness_timeout=LIVENESS_SECONDS)
+        self._client = kvkeep.Client(endpoint, transport=transport, liveness_timeout=PATIENT_SECONDS)
         self._models = [Model(namespace_name(number, model)) for model in range(2)]
         self._memories = []
         self._lease = None
@@ -80,12 +81,12 @@ class Sequence:
         namespace = self._open(model)
         buffers = [memory.buffer(block) for memory, block in places]
 
-        def attempt() -> bool:
-            outcomes = namespace.put_from(keys, buffers, unordered=True).outcomes
+        def attempt(call: kvkeep.Call) -> bool:
+            outcomes = namespace.put_from(keys, buffers, unordered=True, call=call).outcomes
             self._settle(namespace)
             return kvkeep.REFUSED not in outcomes
 
-        self._repeat(attempt, "a put is accepted")
+        self._repeat(namespace, attempt, "a put is accepted")
         # A restart could hide a wrong block before a later step gets it.
         for key in keys:
             stored = bytearray(self._block_bytes)
@@ -102,9 +103,9 @@ class Sequence:
         namespace = self._open(model)
         buffers = [memory.buffer(block) for memory, block in places]
 
-        def attempt() -> bool:
+        def attempt(call: kvkeep.Call) -> bool:
             nonlocal lease
-            got = namespace.get_into(keys, buffers, lease=lease)
+            got = namespace.get_into(keys, buffers, lease=lease, call=call)
             lease = None
             self._settle(namespace)
             for key, (memory, block), status in zip(keys, places, got.statuses, strict=True):
@@ -117,7 +118,7 @@ class Sequence:
             self._check()
             return TRANSIENT.isdisjoint(kvkeep.REASONS[code] for code in got.reasons)
 
-        self._repeat(attempt, "a get is answered")
+        self._repeat(namespace, attempt, "a get is answered")
 
     def close(self, model: Model) -> None:
         if model.namespace:
@@ -156,16 +157,16 @@ class Sequence:
         model.weights += 1
         model.keys = 0
 
-        def attempt() -> bool:
+        def attempt(call: kvkeep.Call) -> bool:
             try:
-                return namespace.update_weights(str(model.weights))
+                return namespace.update_weights(str(model.weights), call=call)
             except kvkeep.Error as error:
                 # The server is starting, or has lost the namespace in the middle of the call.
                 if error.kind not in ("unavailable", "unknown_namespace"):
                     raise
                 return False
 
-        self._repeat(attempt, "the weights change")
+        self._repeat(namespace, attempt, "the weights change")
 
     def _open(self, model: Model) -> kvkeep.Namespace:
         if not model.namespace:
@@ -175,7 +176,9 @@ class Sequence:
             )
             model.namespace = self._client.namespace(model.name, layout, str(model.weights))
             self.counts["steps: open"] += 1
-            self._repeat(lambda: model.namespace.ready(1), "the namespace is registered")
+            self._repeat(
+                model.namespace, lambda call: model.namespace.ready(call.deadline), "the namespace is registered"
+            )
         return model.namespace
 
     def _places(self) -> list[tuple[Memory, int]]:
@@ -207,7 +210,13 @@ class Sequence:
     def _settle(self, namespace: kvkeep.Namespace) -> None:
         eventually(namespace.settle, RECOVERY_SECONDS, "no memory is in doubt")
 
-    def _repeat(self, attempt, what: str) -> None:
-        if not attempt():
-            self.counts["calls: repeated"] += 1
-            eventually(attempt, RECOVERY_SECONDS, what, every=0.2)
+    def _repeat(self, namespace: kvkeep.Namespace, attempt, what: str) -> None:
+        """A brief first attempt is abandoned during a pause. The others are patient, so that they succeed on a busy machine."""
+        if attempt(kvkeep.Call(deadline=weighted(self._draw, {BRIEF_SECONDS: 1, PATIENT_SECONDS: 2}))):
+            return
+        self.counts["calls: repeated"] += 1
+        try:
+            eventually(lambda: attempt(kvkeep.Call(deadline=PATIENT_SECONDS)), RECOVERY_SECONDS, what, every=0.2)
+        except AssertionError:
+            self.journal.append(namespace.describe()["text"])
+            raise

@@ -4,10 +4,13 @@ import dataclasses
 import functools
 import itertools
 
+import beside
 import pytest
+from changes.in_vllm import settle
+from changes.ways_of_vllm import offloading
 from harness import connector, prompt
 from testbed import seeds, sequences
-from vllm_alone import generator, in_engine, kinds, options, rules
+from vllm_alone import fixed, generator, in_engine, kinds, options, rules
 from vllm_alone.pair import Pair
 
 
@@ -59,6 +62,45 @@ def test_a_rare_sequence_is_answered_as_by_vllm_alone_and_keeps_its_hits(pair, k
     before = pair.totals["loaded"]
     pair.run(0, kind, [], steps)
     assert pair.totals["loaded"] - before == loaded
+
+
+@pytest.mark.parametrize("is_trusted", [False, True])
+def test_the_failures_of_a_second_connector_leave_no_wrong_blocks(pair, is_trusted):
+    steps = []
+    for number, (is_async, is_together) in enumerate(itertools.product([False, True], repeat=2)):
+        request = {"follows": (0, 0), "text": (2 * number + 1, 300), "params": {"max_tokens": 4}}
+        order = beside.order("lost", 256, is_async)
+        steps.append(("second_load", request, order, None, (2 * number + 2, 70), is_together))
+    before = pair.totals["loaded"]
+    pair.run(0, "full", [(generator.SECOND_STORE, (True, is_trusted, "recompute"))], steps)
+    # Nothing of an asynchronous load has arrived, so those prompts were computed.
+    assert pair.totals["loaded"] - before == 2 * 352
+
+
+@pytest.mark.parametrize(("seed", "skipped"), [(8240129, 160), (8240130, 256)])
+def test_a_request_that_forbids_loads_misses_only_the_checkpoint_that_a_load_has_skipped(pair, seed, skipped):
+    before = pair.totals["behind skipped checkpoints"]
+    pair.run(seed, *fixed.SKIPPED_CHECKPOINT_ENGINE, fixed.SKIPPED_CHECKPOINTS[seed])
+    assert pair.totals["behind skipped checkpoints"] - before == skipped
+
+
+def test_a_load_from_vllms_own_host_cache_skips_that_checkpoint_too(folder):
+    """If this fails, vLLM lets connectors restore such checkpoints, and `rules.skipped_checkpoint` should go."""
+    host_cache = offloading(None)
+    host_cache["kv_connector_extra_config"]["secondary_tiers"] = []
+    document = {"tokens": prompt(1, 350)}
+    forbidding = {
+        "tokens": prompt(1, 350)[:270],
+        "params": {"extra_args": {"kv_transfer_params": {"max_load_tokens": 0}}},
+    }
+    hits = []
+    for transfer in (None, host_cache):
+        with kinds.start("only windows", folder, transfer, prefix_cache_retention_interval=256) as engine:
+            engine.call(in_engine.serve, [document])
+            engine.call(settle)
+            assert engine.call(in_engine.control, "reset_prefix_cache", {})
+            hits.append([engine.call(in_engine.serve, [each])[0][0][0].cached for each in (document, forbidding)])
+    assert hits == [[0, 256], [320, 0]]
 
 
 @pytest.mark.parametrize("kind", ["window", "gated delta"])

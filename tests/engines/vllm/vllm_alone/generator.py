@@ -2,6 +2,7 @@
 
 from random import Random
 
+import beside
 from harness import BLOCK, prompt
 
 from . import options
@@ -11,6 +12,9 @@ SEEDS_OF_AN_ENGINE = 8
 """Consecutive seeds share the engines, which take longer to start than a sequence to run."""
 MAX_PROMPT = 640
 MAX_LENGTH = 1024
+SECOND_STORE = "second store"
+"""The name of a setting that is no engine argument: whether that connector comes first, whether it is trusted, and the failure policy."""
+_PREEMPT = ("reset_prefix_cache", {"reset_running_requests": True})
 _OF_THE_PREFIX = ("cache_salt", "lora_request", "mm_features", "prompt_embeds", "prompt_is_token_ids")
 
 
@@ -29,6 +33,8 @@ def engine_of(seed):
     if "enable_lora" in KINDS[kind][1]:
         # A step with both tokens and embeddings ends vLLM alone, whose adapters expect every row to be a token.
         arguments.pop("enable_prompt_embeds", None)
+    if number % 3 == 1:
+        arguments[SECOND_STORE] = (random.random() < 0.7, random.random() < 0.5, random.choice(["recompute", "fail"]))
     return kind, list(arguments.items())
 
 
@@ -51,7 +57,24 @@ def steps_of(seed, arguments):
         else:
             steps.append(("control", *(_control(random) if action == "control" else ("reset_prefix_cache", {}))))
     first = ("serve", [{"follows": (0, 0), "text": (random.getrandbits(32), random.randrange(200, 500))}])
-    return [first, *_varied(random, steps)]
+    steps = [first, *_varied(random, steps)]
+    for _ in range(3 if SECOND_STORE in arguments else 0):
+        steps.insert(random.randint(1, len(steps)), _second_load(random, arguments))
+    return steps
+
+
+def _second_load(random, arguments):
+    """The second store fails to load a request's prompt. Another one continues it in the same step or afterwards."""
+    _, is_trusted, policy = arguments[SECOND_STORE]
+    request = {"follows": (-1, random.choice([0, 100, 300])), "text": (random.getrandbits(32), 300)}
+    request["params"] = {} if arguments.get("runner") == "pooling" else {"max_tokens": random.choice([1, 4, 40])}
+    outcome = random.choice(["lost", "lost", "stuck"] + ["wrong", "wrong"] * (not is_trusted))
+    # While steps overlap, recovering from a synchronous load ends vLLM alone.
+    cannot_recover = outcome == "lost" and policy == "recompute" and "async_scheduling" in arguments
+    is_async = random.random() < 0.4 or outcome == "stuck" or cannot_recover
+    order = beside.order(outcome, random.randrange(128, 600), is_async)
+    interruption = "abort" if outcome == "stuck" else random.choice([None, None, None, "abort", _PREEMPT])
+    return "second_load", request, order, interruption, (random.getrandbits(32), 70), random.random() < 0.5
 
 
 def _varied(random, steps):

@@ -105,18 +105,27 @@ def _scheduler(llm):
     return llm.llm_engine.engine_core.engine_core.scheduler
 
 
+def _ours(connector):
+    """Returns KVKeep's connector, which can be one of several, or None."""
+    return next((each for each in getattr(connector, "_connectors", [connector]) if hasattr(each, "_side")), None)
+
+
 def warm_up(llm):
     """Lets the connector compare its probe. Returns the answers."""
     from vllm.distributed.kv_transfer import get_kv_transfer_group
 
-    if (connector := _scheduler(llm).connector) and connector._side:
-        assert all(each._side._binding.wait(_SECONDS) for each in (connector, get_kv_transfer_group()))
+    if (connector := _ours(_scheduler(llm).connector)) and connector._side:
+        assert all(each._side._binding.wait(_SECONDS) for each in (connector, _ours(get_kv_transfer_group())))
         return serve(llm, [{"tokens": prompt(0, _scheduler(llm).block_size + BLOCK)}])[0][0]
     return []
 
 
 def block_tokens(llm):
     return _scheduler(llm).block_size
+
+
+def has_one_group(llm):
+    return len(_scheduler(llm).kv_cache_config.kv_cache_groups) == 1
 
 
 def counters(llm):
@@ -217,7 +226,7 @@ def serve(llm, requests, interruption=None, steps=0, position=0):
         by_id |= {key: Answer(list(each.prompt_token_ids or request["tokens"])) for key, each in new.items()}
         by_client[name] = [by_id[key] for key in new]
     until = time.monotonic() + _SECONDS
-    with _recording(scheduler, by_id), _recording_loads(scheduler.connector, by_id):
+    with _recording(scheduler, by_id), _recording_loads(_ours(scheduler.connector), by_id):
         while scheduler.has_requests() or engine.engine_core.engine_core.batch_queue:
             assert time.monotonic() < until, f"the engine is stuck with {list(scheduler.requests)}"
             reached = max((answer.position for answer in by_id.values()), default=0)

@@ -5,6 +5,7 @@ import uuid
 from collections import Counter, defaultdict
 from statistics import mean
 
+import beside
 from harness import connector
 
 from . import generator, in_engine, kinds, options, rules
@@ -32,6 +33,7 @@ class Pair:
         self.totals["sequences"] += 1
         self._history = []
         self._by_tenant = defaultdict(list)
+        self._since_reset = defaultdict(list)
         self._configuration = None
         for action, *arguments in [("control", "reset_prefix_cache", {}), *steps]:
             try:
@@ -55,25 +57,38 @@ class Pair:
         self._kind = kind
         self._seeds = set()
         drawn = dict(settings)
+        self._second = drawn.pop(generator.SECOND_STORE, None)
         while self._alone is None:
             self._arguments = usual | drawn | kinds.KINDS[kind][1]
             try:
-                self._alone = kinds.start(kind, self._folder, **self._arguments)
+                self._start_alone()
             except AssertionError as refusal:
                 # vLLM alone decides which arguments go together.
                 if not drawn:
                     raise
                 words = str(refusal).rpartition("Error")[2].lower()
                 del drawn[max(drawn, key=lambda name: mean(word in words for word in name.split("_")))]
-        print(f"\n{kind}: {drawn}")
-        self._transfer = connector(self._server.endpoint, namespace=uuid.uuid4().hex, **in_engine.PATIENT)
+        print(f"\n{kind}: {drawn}, second store: {self._second}")
+        trusted = {"trusted_connectors": [beside.NAME]} if self._second and self._second[1] else {}
+        self._transfer = connector(self._server.endpoint, namespace=uuid.uuid4().hex, **in_engine.PATIENT | trusted)
         self._restarts = 0
         self._start_kept("kv_both")
+
+    def _start_alone(self):
+        """A connector changes how vLLM frees blocks, so both engines have the second store."""
+        self._alone = kinds.start(self._kind, self._folder, self._second and self._with_second(), **self._arguments)
+
+    def _with_second(self, *ours):
+        is_first, _, policy = self._second
+        connectors = [beside.SECOND_STORE, *ours]
+        return beside.together(*(connectors if is_first else reversed(connectors)), policy=policy)
 
     def _start_kept(self, role):
         self._role = role
         self._hit_rate = HitRate(self._server)
-        self._kept = kinds.start(self._kind, self._folder, self._transfer | {"kv_role": role}, **self._arguments)
+        ours = self._transfer | {"kv_role": role}
+        transfer = self._with_second(ours) if self._second else ours
+        self._kept = kinds.start(self._kind, self._folder, transfer, **self._arguments)
         self._hit_rate.add(self._kept.first_answers)
 
     def _call_kept(self, *arguments):
@@ -95,7 +110,7 @@ class Pair:
         if "limit_mm_per_prompt" in self._arguments:
             # It must forget the ids of its images, too.
             self._alone.kill()
-            self._alone = kinds.start(self._kind, self._folder, **self._arguments)
+            self._start_alone()
         self._control("reset_prefix_cache", {})
 
     def _fault(self, drawn, place, row):
@@ -104,9 +119,34 @@ class Pair:
         self._call_kept(in_engine.spoil_once, place, row)
         (answers,), _ = self._call_kept(in_engine.serve, [self._with_image_id(request)])
         self._record(request, answers)
+        self._wipe()
+        self._serve([drawn])
+
+    def _second_load(self, drawn, order, interruption, text, is_together):
+        """The second store fails a request, and a longer one shares its blocks. The latter returns after vLLM has lost
+        its own cache. Their first answers can be wrong without KVKeep too, so they are not compared."""
+        if not self._second:
+            return
+        if order["second_store"]["outcome"] == "lost" and not self._call_kept(in_engine.has_one_group):
+            # With several groups, vLLM accepts only the failure of a whole asynchronous load.
+            order = {"second_store": order["second_store"] | {"is_async": True}}
+        request = generator.resolve(drawn, self._history)
+        self._history.append((request, []))
+        longer = {"follows": (-1, generator.MAX_PROMPT), "text": text, "params": drawn["params"]}
+        failing = request | {"params": request["params"] | {"extra_args": {"kv_transfer_params": order}}}
+        requests = [failing, generator.resolve(longer, self._history)]
+        for batch in [requests] if is_together else [requests[:1], requests[1:]]:
+            how = interruption if batch[0] is failing else None
+            served, _ = self._call_kept(in_engine.serve, list(map(self._with_image_id, batch)), how, 2)
+            for each, answers in zip(batch, served, strict=True):
+                self._record(each, answers, is_interrupted=True)
+        self._wipe()
+        self._serve([longer])
+
+    def _wipe(self):
         self._call_kept(in_engine.wipe)
         self._alone.call(in_engine.wipe)
-        self._serve([drawn])
+        self._since_reset.clear()
 
     def _with_image_id(self, request):
         """A counted id means the other image after each restart."""
@@ -122,12 +162,15 @@ class Pair:
         for answer in answers:
             answer.may_store = 0 if self._role == "kv_consumer" else limit
         self._by_tenant[request.get("cache_salt")] += answers
+        self._since_reset[request.get("cache_salt")] += answers
         self._hit_rate.add(answers, is_interrupted)
 
     def _control(self, *call):
         alone = self._alone.call(in_engine.control, *call)
         kept = self._call_kept(in_engine.control, *call)
         rules.require(kept == alone, "no further failure", call, kept, alone)
+        if call[0] == "reset_prefix_cache" and kept is True:
+            self._since_reset.clear()
 
     def _interrupt(self, drawn, how, steps):
         self._serve([drawn], how, steps)
@@ -152,6 +195,7 @@ class Pair:
         is_cut = bool(interruption) and _aborts(interruption)
         rounding = rules.ROUNDING[self._arguments.get("dtype", "float32")]
         pairs = []
+        skipped = 0
         for request, answers in zip(requests, kept, strict=True):
             self._record(request, answers, bool(interruption))
             self._history.append((request, answers[0].tokens))
@@ -167,7 +211,15 @@ class Pair:
                 self.totals["loaded"] += ours.loaded
                 self.totals.update(steps=len(ours.spans), computed=ours.computed, computed_alone=theirs.computed)
                 pairs.append((ours, theirs))
-        rules.no_more_work(pairs, not interruption and all(ours.tokens == theirs.tokens for ours, theirs in pairs))
+                if self._limits_loads_of_checkpoints(request):
+                    skipped += rules.skipped_checkpoint(ours, theirs, self._since_reset[request.get("cache_salt")])
+        self.totals["behind skipped checkpoints"] += skipped
+        is_whole = not interruption and all(ours.tokens == theirs.tokens for ours, theirs in pairs)
+        rules.no_more_work(pairs, is_whole, skipped)
+
+    def _limits_loads_of_checkpoints(self, request):
+        limits = generator.transfer_params(request).keys() & {"kv_load_tiers", "max_load_tokens"}
+        return bool(limits) and kinds.KINDS[self._kind][0] not in ("llama", "vision")
 
 
 def _aborts(interruption):

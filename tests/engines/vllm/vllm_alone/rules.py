@@ -55,14 +55,27 @@ def true_cached_tokens(answers):
     require(reported is None or reported in cached, "true cached tokens", reported, cached)
 
 
-def no_more_work(pairs, is_whole):
+def skipped_checkpoint(kept, alone, earlier):
+    """Returns the tokens that a request computes in addition because its checkpoint lies within one of the `earlier` loads.
+
+    vLLM gives a connector blocks only for the window or the state at the end of a load, so its own cache lacks the
+    checkpoints that computing would have left. That matters only to a request which may not load them.
+    """
+    hit = alone.cached
+    is_skipped = any(
+        each.cached - each.loaded < hit < each.cached and each.prompt[:hit] == kept.prompt[:hit] for each in earlier
+    )
+    return max(0, hit - kept.cached) if is_skipped else 0
+
+
+def no_more_work(pairs, is_whole, skipped=0):
     """`pairs`: the answers to requests that ran together, of which any can compute what they share. `is_whole`: both
-    engines were left to generate the same tokens."""
+    engines were left to generate the same tokens. `skipped`: see `skipped_checkpoint`."""
     spans = [(kept.spans[:6], alone.spans[:6]) for kept, alone in pairs]
     spared = sum(kept.cached - alone.cached for kept, alone in pairs if kept.spans and alone.spans)
-    require(spared >= 0, "no shorter hits", spared, spans)
+    require(spared + skipped >= 0, "no shorter hits", spared, spans)
     spared = sum(alone.computed - kept.computed for kept, alone in pairs)
-    require(spared >= 0 or not is_whole, "no more tokens computed", spared, spans)
+    require(spared + skipped >= 0 or not is_whole, "no more tokens computed", spared, spans)
 
 
 def own_hit(answer, earlier):

@@ -6,6 +6,7 @@ import functools
 import architectures
 import cpu_modes
 import pytest
+from beside import together
 from changes import in_vllm, variants
 from changes.in_vllm import ask, counters, settle
 from changes.ways_of_vllm import tier
@@ -112,18 +113,18 @@ def test_a_data_parallel_replica_continues_like_the_other_one_after_a_restart(fo
 
 def test_nixl_hands_over_and_kvkeep_caches_beside_it(folder, server):
     model = architectures.model("llama", folder)
-    ours = connector(server.endpoint, namespace="beside nixl")
-    both = {"connectors": [{"kv_connector": "NixlConnector", "kv_role": "kv_both"}, ours]}
-    transfer = {"kv_connector": "MultiConnector", "kv_role": "kv_both", "kv_connector_extra_config": both}
     packages = [wheel_of(name, "1.5.2") for name in ("nixl", "nixl-cu13")]
 
-    def engine():
+    def engine(namespace):
+        ours = connector(server.endpoint, namespace=namespace)
+        transfer = together({"kv_connector": "NixlConnector", "kv_role": "kv_both"}, ours, policy="fail")
         loopback = {"UCX_TLS": "tcp,self", "UCX_NET_DEVICES": "lo", "VLLM_NIXL_SIDE_CHANNEL_HOST": "127.0.0.1"}
         environment = loopback | {"VLLM_NIXL_SIDE_CHANNEL_PORT": str(free_port())}
         before = functools.partial(in_vllm.add_packages, packages)
         return start(folder, "nixl", transfer, model=model, environment=environment, before=before)
 
-    with engine() as first, engine() as second:
+    # Each has a namespace of its own, so that the decode engine cannot rely on the prefill engine's saves.
+    with engine("prefill") as first, engine("decode") as second:
         first.call(settle), second.call(settle)
         handover = first.call(in_vllm.prefill, 1)
         assert handover["do_remote_prefill"] and "kvkeep_handover" not in handover
@@ -133,9 +134,11 @@ def test_nixl_hands_over_and_kvkeep_caches_beside_it(folder, server):
         assert cached >= in_vllm.LONG - 1 and not second.call(counters).get("loads")
         from_own_cache = first.call(ask, 1, length=in_vllm.LONG)
         first.call(settle)
-    with engine() as restarted:
-        restarted.call(settle)
-        assert restarted.call(ask, 1, length=in_vllm.LONG) == from_own_cache
+        assert not second.call(counters)["unvouched_tokens"]
+    for namespace in ("prefill", "decode"):
+        with engine(namespace) as restarted:
+            restarted.call(settle)
+            assert restarted.call(ask, 1, length=in_vllm.LONG) == from_own_cache
     assert from_own_cache[0] == in_vllm.LONG // BLOCK * BLOCK
 
 

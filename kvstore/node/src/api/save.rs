@@ -249,12 +249,14 @@ impl Saving<'_> {
         let api = self.port.api;
         let Decision { stored_ids, append, edit } = decision;
         let edited = result.edited.ok_or_else(cut_short)?;
-        // Further nodes may have copied the session since the edit.
-        let stored = api.sessions.group.stored().get(self.name).cloned();
-        let session = stored.filter(|now| now.revision() == edited.revision()).unwrap_or(edited);
-        let info = api.session_to_proto(self.name, &session);
+        // Its replicas and properties can change after the edit.
+        let newest = || {
+            let stored = api.sessions.group.stored().get(self.name).cloned();
+            stored.filter(|now| now.revision().has_content_of(edited.revision())).unwrap_or_else(|| Arc::clone(&edited))
+        };
+        let session = newest();
         let ids = if session.tokens == self.wanted.ids.len() as u64 { self.wanted.ids.to_vec() } else { stored_ids };
-        let current = Transcript { info: session_of(Some(info.clone()))?, ids };
+        let current = Transcript { info: session_of(Some(api.session_to_proto(self.name, &session)))?, ids };
         let continues_from = (edit.cut.is_none() && !append.token_ids.is_empty()).then_some(append.from_token);
         // The conversation is saved, so the client must not be asked to repeat that.
         let pruned = match prune_branches(self.port, (&current, session.manifest.iter()), continues_from).await {
@@ -266,7 +268,7 @@ impl Saving<'_> {
         };
         let branch = edit.branch.map(|(id, _)| id.to_string()).filter(|id| !pruned.contains(id));
         Ok(v1::SaveSessionReply {
-            session: Some(info),
+            session: Some(api.session_to_proto(self.name, &newest())),
             missing_blocks: (self.wanted.digests.len() as u64).saturating_sub(session.blocks()),
             copies: result.reply.copies,
             wanted_copies: result.reply.wanted_copies,

@@ -5,6 +5,7 @@ import os
 import socket
 import threading
 from collections import Counter
+from types import SimpleNamespace
 
 import pytest
 from conftest import Server, eventually
@@ -57,6 +58,21 @@ def test_an_engine_that_stops_saves_its_waiting_requests_in_their_order(ns, capl
     assert (kept[0], kept[1], kept[-1], len(kept)) == (text(11, 5), text(9, 5), chat, 1 + MAX_BRANCHES)
     assert engine.counts == {"sessions_appended": 312, "session_branches": 10, "session_branches_dropped": 2}
     assert caplog.text.count("with 5 tokens was deleted") == 2
+
+
+def test_late_blocks_do_not_undo_a_deletion_just_before_their_save(ns):
+    def get_and_delete(session, call):
+        sessions.get = ns.sessions.get
+        info = ns.sessions.get(session, call=call)
+        ns.sessions.delete(session)
+        return info
+
+    sessions = SimpleNamespace(save=ns.sessions.save, get=get_and_delete)
+    engine = Engine(SimpleNamespace(sessions=sessions, lookup=ns.lookup))
+    engine.finish(text(0, 40))
+    eventually(lambda: sessions.get is not get_and_delete)
+    engine.queue.close()
+    assert ns.sessions.list() == []
 
 
 def test_a_request_can_give_its_session_a_time_to_live_or_leave_it_unstored(ns):

@@ -270,7 +270,13 @@ impl Request {
         if !keys.rest.is_empty() {
             // The next save removes them from the session, like any blocks that its conversation does not have.
             let append = Append { from_block: keys.blocks.len() as u64, keys: keys.rest.clone(), ..Append::default() };
-            sessions.append(&session.id, &append, &call).await?;
+            match sessions.at(&session.id, saved.session.revision()).append(&append, &call).await {
+                // A server or a node up to 0.5 checks only the length.
+                Err(error) if error.kind() == Refused(ErrorKind::Config) => {
+                    drop(sessions.append(&session.id, &append, &call).await?)
+                }
+                appended => drop(appended?),
+            }
         }
         Ok(())
     }

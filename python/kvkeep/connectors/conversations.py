@@ -11,6 +11,7 @@ from array import array
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from functools import partial
 from typing import Literal
 
 import kvkeep
@@ -249,6 +250,7 @@ class Conversations:
     def _save(self, sessions: kvkeep.Sessions, turn: _Turn) -> bool:
         session = turn.hints.session
         call = kvkeep.Call(deadline=_CALL_SECONDS)
+        revision = None
         if turn.saved is not None:
             # Late blocks must not undo a deletion, or the request of another engine.
             before = turn.saved.session
@@ -256,19 +258,11 @@ class Conversations:
             if (before.uid, before.appends) != (now.uid, now.appends):
                 turn.problem = "another client has changed the session"
                 return True
+            revision = now.revision
         if turn.saved is None and turn.hints.ttl is not None:
             sessions.open(session, durability=self._durability, ttl=turn.hints.ttl, call=call)
         is_last_attempt = time.monotonic() - turn.ended > self._block_seconds
-        turn.saved = saved = sessions.save(
-            session,
-            turn.token_ids,
-            turn.keys,
-            key_len=turn.key_len,
-            durability=self._durability,
-            replace=turn.hints.replace,
-            implicit=self._durability is None and turn.hints.ttl is None and not turn.hints.is_kept,
-            call=call,
-        )
+        turn.saved = saved = self._store(sessions, turn, revision, call)
         turn.problem = "the server does not have them"
         with self._changed:
             if saved.branch is not None:
@@ -283,6 +277,27 @@ class Conversations:
                     branch.tokens,
                 )
         return not saved.missing_blocks or is_last_attempt
+
+    def _store(self, sessions: kvkeep.Sessions, turn: _Turn, revision: str | None, call: kvkeep.Call) -> kvkeep.Saved:
+        """With a `revision`, this fails if another client has changed the session since."""
+        save = partial(
+            sessions.save,
+            turn.hints.session,
+            turn.token_ids,
+            turn.keys,
+            key_len=turn.key_len,
+            replace=turn.hints.replace,
+            call=call,
+        )
+        if revision is not None:
+            try:
+                return save(if_revision=revision)
+            except kvkeep.Error as e:
+                # A node up to 0.5 cannot check it, and neither can a save that needs several requests.
+                if e.kind not in ("config", "too_large"):
+                    raise
+        is_implicit = self._durability is None and turn.hints.ttl is None and not turn.hints.is_kept
+        return save(durability=self._durability, implicit=is_implicit)
 
     def _report(self, turn: _Turn, problem: str) -> None:
         """Counts the end of a request. `problem` explains what it lacks."""

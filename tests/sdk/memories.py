@@ -30,7 +30,8 @@ def _driver():
 
 def open_gpu(block_bytes: int) -> kvkeep.Gpu:
     _driver()
-    return kvkeep.Gpu(0, staging_bytes=8 * block_bytes, chunk_bytes=2 * block_bytes)
+    # In release 0.5.0, abandoned saves keep their chunks until the next load, so there must be enough of them.
+    return kvkeep.Gpu(0, staging_bytes=32 * block_bytes, chunk_bytes=2 * block_bytes)
 
 
 def _allocate(kind: str, size: int, gpu: kvkeep.Gpu | None):

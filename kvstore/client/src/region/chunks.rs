@@ -76,18 +76,11 @@ impl ChunkPool {
 
     /// Waits for a free chunk.
     pub(crate) async fn take(self: &Arc<Self>, direction: Direction, flags: &Arc<CancelFlags>) -> Result<StagingChunk> {
-        let closed = |_| Error::config("the chunks of shared memory were freed");
         let for_saves = match direction {
             Direction::Load => None,
-            Direction::Save => Some(Arc::clone(&self.chunks_for_saves).acquire_owned().await.map_err(closed)?),
+            Direction::Save => Some(self.acquire(&self.chunks_for_saves).await?),
         };
-        let mut acquiring = pin!(Arc::clone(&self.chunks).acquire_owned());
-        let permit = loop {
-            self.settle();
-            if let Ok(permit) = tokio::time::timeout(SETTLE_PERIOD, acquiring.as_mut()).await {
-                break permit.map_err(closed)?;
-            }
-        };
+        let permit = self.acquire(&self.chunks).await?;
         let offset = self.state.lock().free.pop().ok_or_else(|| Error::config("a free chunk is missing"))?;
         Ok(StagingChunk {
             pool: Arc::clone(self),
@@ -96,6 +89,17 @@ impl ChunkPool {
             is_in_use: AtomicBool::new(false),
             permits: Some((permit, for_saves)),
         })
+    }
+
+    /// Waits for a permit, and meanwhile frees the chunks of abandoned calls, which may hold all of them.
+    async fn acquire(&self, permits: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit> {
+        let mut acquiring = pin!(Arc::clone(permits).acquire_owned());
+        loop {
+            self.settle();
+            if let Ok(permit) = tokio::time::timeout(SETTLE_PERIOD, acquiring.as_mut()).await {
+                return permit.map_err(|_| Error::config("the chunks of shared memory were freed"));
+            }
+        }
     }
 
     /// Waits until there is a chunk that a server may still write to.
@@ -180,4 +184,21 @@ pub(crate) fn divide(sizes: impl Iterator<Item = u64>, chunk_bytes: u64) -> Resu
         }
     }
     Ok(chunks)
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_save_gets_the_chunk_of_an_abandoned_save_without_a_load_in_between() {
+        let pool = ChunkPool::new(2, 4096).unwrap();
+        let flags = Arc::default();
+        let abandoned = pool.take(Direction::Save, &flags).await.unwrap();
+        assert!(abandoned.lend(std::future::pending::<()>()).now_or_never().is_none());
+        drop(abandoned);
+        kvkeep_waiting::in_time("the chunk is free again", pool.take(Direction::Save, &flags)).await.unwrap();
+    }
 }

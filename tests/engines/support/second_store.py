@@ -15,7 +15,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import (
 class Transfer:
     request_id: str
     order: dict
-    """See `beside.order`."""
+    """See `other_connectors.order`."""
     blocks: list
     """The group, the id and the prefix of each block."""
 

@@ -4,7 +4,7 @@ import dataclasses
 import functools
 import itertools
 
-import beside
+import other_connectors
 import pytest
 from changes.in_vllm import settle
 from changes.ways_of_vllm import offloading
@@ -69,7 +69,7 @@ def test_the_failures_of_a_second_connector_leave_no_wrong_blocks(pair, is_trust
     steps = []
     for number, (is_async, is_together) in enumerate(itertools.product([False, True], repeat=2)):
         request = {"follows": (0, 0), "text": (2 * number + 1, 300), "params": {"max_tokens": 4}}
-        order = beside.order("lost", 256, is_async)
+        order = other_connectors.order("lost", 256, is_async)
         steps.append(("second_load", request, order, None, (2 * number + 2, 70), is_together))
     before = pair.totals["loaded"]
     pair.run(0, "full", [(generator.SECOND_STORE, (True, is_trusted, "recompute"))], steps)

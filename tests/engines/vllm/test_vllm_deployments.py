@@ -6,12 +6,12 @@ import functools
 import architectures
 import cpu_modes
 import pytest
-from beside import together
 from changes import in_vllm, variants
 from changes.in_vllm import ask, counters, settle
 from changes.ways_of_vllm import tier
 from changes.with_vllm import VISION
 from harness import BLOCK, MODELS, connector, free_port, prompt, wait_until
+from other_connectors import together
 from quick_engine import QuickEngine
 from services import Services, complete
 from sources import wheel_of

@@ -8,16 +8,16 @@ import functools
 import uuid
 from types import SimpleNamespace
 
-import beside
 import cpu_modes
+import other_connectors
 import pytest
-from beside import SECOND_STORE, order, together
 from changes import with_lmcache
 from changes.in_vllm import counters, empty_own_cache, params, settle
 from changes.ways_of_vllm import tier
 from harness import BLOCK, connector, prompt, wait_until
 from kvkeep.connectors import versions
 from kvkeep.connectors.vllm.options import Options
+from other_connectors import SECOND_STORE, order, together
 from quick_engine import QuickEngine
 from vllm_alone.in_engine import PATIENT
 
@@ -42,7 +42,7 @@ CLEAN = dict.fromkeys(["no load", "all lost, asynchronous", "aborted"], ALL)
 UNTRUSTED = dict.fromkeys(ORDERS, OWN) | CLEAN | {"wrong, preempted": ALL, "wrong, evicted": ALL}
 TRUSTED = {name: ALL for name in ORDERS if "wrong" not in name} | {"lost": ARRIVED, "lost, shared": ARRIVED}
 """vLLM 0.32 computes the lost blocks again in place."""
-TRUST = {"trusted_connectors": [beside.NAME]}
+TRUST = {"trusted_connectors": [other_connectors.NAME]}
 
 
 def tokens_of(trial, length):

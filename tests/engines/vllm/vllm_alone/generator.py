@@ -2,7 +2,7 @@
 
 from random import Random
 
-import beside
+import other_connectors
 from harness import BLOCK, prompt
 
 from . import options
@@ -72,7 +72,7 @@ def _second_load(random, arguments):
     # While steps overlap, recovering from a synchronous load ends vLLM alone.
     cannot_recover = outcome == "lost" and policy == "recompute" and "async_scheduling" in arguments
     is_async = random.random() < 0.4 or outcome == "stuck" or cannot_recover
-    order = beside.order(outcome, random.randrange(128, 600), is_async)
+    order = other_connectors.order(outcome, random.randrange(128, 600), is_async)
     interruption = "abort" if outcome == "stuck" else random.choice([None, None, None, "abort", _PREEMPT])
     return "second_load", request, order, interruption, (random.getrandbits(32), 70), random.random() < 0.5
 

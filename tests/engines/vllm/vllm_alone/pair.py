@@ -5,7 +5,7 @@ import uuid
 from collections import Counter, defaultdict
 from statistics import mean
 
-import beside
+import other_connectors
 from harness import connector
 
 from . import generator, in_engine, kinds, options, rules
@@ -69,7 +69,7 @@ class Pair:
                 words = str(refusal).rpartition("Error")[2].lower()
                 del drawn[max(drawn, key=lambda name: mean(word in words for word in name.split("_")))]
         print(f"\n{kind}: {drawn}, second store: {self._second}")
-        trusted = {"trusted_connectors": [beside.NAME]} if self._second and self._second[1] else {}
+        trusted = {"trusted_connectors": [other_connectors.NAME]} if self._second and self._second[1] else {}
         self._transfer = connector(self._server.endpoint, namespace=uuid.uuid4().hex, **in_engine.PATIENT | trusted)
         self._restarts = 0
         self._start_kept("kv_both")
@@ -80,8 +80,8 @@ class Pair:
 
     def _with_second(self, *ours):
         is_first, _, policy = self._second
-        connectors = [beside.SECOND_STORE, *ours]
-        return beside.together(*(connectors if is_first else reversed(connectors)), policy=policy)
+        connectors = [other_connectors.SECOND_STORE, *ours]
+        return other_connectors.together(*(connectors if is_first else reversed(connectors)), policy=policy)
 
     def _start_kept(self, role):
         self._role = role

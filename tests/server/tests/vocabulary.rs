@@ -42,6 +42,10 @@ const RETIRED_NAMES: &[(&str, &str)] = &[
     ("fidelity", "(deleted)"),
 ];
 
+/// The names in which the word means a state of a session, as in the glossary, and not a version of the weights.
+const SESSION_REVISIONS: &[&str] =
+    &["revision", "if_revision", "since_revision", "SessionRevision", "tokens_with_revision"];
+
 /// Phrases that no help text and no page may contain, and what to write instead.
 const RETIRED_PHRASES: &[(&str, &str)] = &[
     ("attention kv", "KV cache"),
@@ -113,6 +117,9 @@ fn words(name: &str) -> Vec<String> {
 
 /// Why a name is refused, if it is.
 fn retired(name: &str) -> Option<String> {
+    if SESSION_REVISIONS.contains(&name) {
+        return None;
+    }
     let words = words(name);
     if words.len() > 1 && words.last().is_some_and(|w| w == "max") {
         return Some(format!("{name}: a limit begins with `max`"));

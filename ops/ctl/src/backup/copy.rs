@@ -16,8 +16,8 @@ use crate::server::Server;
 use crate::sessions::bar::Bar;
 use crate::sessions::file::export::{describe, write_tokens};
 use crate::sessions::file::import::verified_content;
+use crate::sessions::file::snapshot::{MAX_CHANGES, SessionSnapshot, keeps_changing, revision};
 use crate::sessions::file::tar_file::{Block, Manifest, Writer};
-use crate::sessions::snapshot::{MAX_CHANGES, SessionSnapshot, keeps_changing, revision};
 
 /// Writes sessions of one namespace.
 pub struct SessionCopier<'a> {

@@ -1,7 +1,7 @@
 //! `backup create` and `backup restore`: the sessions, namespaces and quotas of all tenants, as a folder of session files.
 //!
 //! `folder` and `index` have the format. `create` walks the cluster, and `copy` writes one session with its branches, in a state that
-//! `sessions::snapshot` has read. `restore` is the reverse, after `target` has checked that nothing is in the way. Both directions ask the server
+//! `sessions::file::snapshot` has read. `restore` is the reverse, after `target` has checked that nothing is in the way. Both directions ask the server
 //! through `listing` and `block_reader`, run on `workers`, and show their progress and result through `report`.
 
 mod block_reader;

@@ -8,7 +8,6 @@ pub mod bar;
 pub mod file;
 mod private;
 mod restore;
-pub mod snapshot;
 mod token_ids;
 
 use std::collections::BTreeMap;

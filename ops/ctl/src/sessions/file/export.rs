@@ -9,19 +9,19 @@ use kvkeep_core::session::implicit::{IMPLICIT_ATTRIBUTE, is_implicit};
 use kvkeep_core::{Durability, Error, ErrorKind, MissReason, PartStatus};
 use kvkeep_crypto::MasterKeys;
 
+use super::snapshot::SessionSnapshot;
 use super::tar_file::{Block, Content, Manifest, Session, Writer};
 use super::{MAX_PAUSE, PAUSE, windows};
 use crate::failure::Outcome;
 use crate::key::KeyArg;
 use crate::sessions::bar::Bar;
-use crate::sessions::snapshot::SessionSnapshot;
 
 /// Maximum number of tries to read a part that is not available yet.
 const MAX_TRIES: u32 = 10;
 
 /// Writes a session to a file: its token ids and all parts that are cached. Returns the manifest and the size of the file.
-/// Without `allow_missing`, it fails if a block or token ids are missing. Appends during the export are not in the file. Any
-/// other change of the session in the meantime fails with `conflict`.
+/// Without `allow_missing`, it fails if a block or token ids are missing. The file has one state of the session. If a block
+/// is missing because a client has edited or deleted the session since, this fails with `conflict`.
 pub async fn export(
     sessions: &Sessions,
     id: &str,
@@ -31,7 +31,8 @@ pub async fn export(
     call: &Call,
     bar: &Bar,
 ) -> Outcome<(Manifest, u64)> {
-    let SessionSnapshot { info: session, tokens, digests, .. } = SessionSnapshot::take(sessions, id, call).await?;
+    let (snapshot, listed) = SessionSnapshot::take_with_blocks(sessions, id, call).await?;
+    let SessionSnapshot { info: session, tokens, digests, .. } = snapshot;
     let mut writer = Writer::new(to, session.changed_unix_ms / 1000, masters)?;
     let mut manifest =
         Manifest::new(namespace.name, layout_from_proto(namespace.layout)?, namespace.weights_id, describe(&session));
@@ -47,7 +48,10 @@ pub async fn export(
     }
     write_tokens(tokens, &mut manifest, &mut writer)?;
 
-    let mut blocks = sessions.manifest_all(id, call).await?;
+    let mut blocks = match listed {
+        Some(blocks) => blocks,
+        None => sessions.manifest_all(id, call).await?,
+    };
     // Without token ids, an idle session needs no replica.
     let has_copy = !session.replicas.is_empty() || session.tokens == 0;
     let is_whole = session.durability == Durability::Durable && session.weights_current && has_copy;
@@ -62,10 +66,12 @@ pub async fn export(
     }
     export_blocks(sessions.namespace(), &blocks, &mut manifest, &mut writer, allow_missing, call, bar).await?;
 
-    let now = sessions.get(id, call).await?;
-    let is_same = (now.uid, now.handle) == (session.uid, session.handle);
-    if !is_same || now.blocks < session.blocks || !begins_with(sessions, id, &blocks, call).await? {
-        return Err(changed(id).into());
+    if manifest.blocks.iter().any(|block| block.missing.is_some()) {
+        let now = sessions.get(id, call).await?;
+        let is_same = (now.uid, now.handle) == (session.uid, session.handle);
+        if !is_same || now.blocks < session.blocks || !begins_with(sessions, id, &blocks, call).await? {
+            return Err(changed(id).into());
+        }
     }
     let bytes = writer.finish(&manifest)?;
     Ok((manifest, bytes))

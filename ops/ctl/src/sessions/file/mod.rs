@@ -3,6 +3,7 @@
 pub mod export;
 pub mod import;
 mod release_0_1;
+pub mod snapshot;
 pub mod tar_file;
 #[cfg(test)]
 mod tests;

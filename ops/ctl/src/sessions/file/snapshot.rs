@@ -1,12 +1,12 @@
 //! Reads one state of a session that clients may be changing: everything except the bytes of its blocks.
 
 use kvkeep_client::ErrorKind::Refused;
-use kvkeep_client::sessions::Tokens;
+use kvkeep_client::sessions::{ManifestBlock, Tokens};
 use kvkeep_client::{Call, SessionInfo, Sessions};
 use kvkeep_core::{Digest, Error, ErrorKind};
 
+use super::tar_file::within_limits;
 use crate::failure::{Failure, Outcome};
-use crate::sessions::file::tar_file::within_limits;
 
 /// How often a step is repeated because clients have changed the session.
 pub const MAX_CHANGES: usize = 32;
@@ -23,6 +23,15 @@ pub struct SessionSnapshot {
 impl SessionSnapshot {
     /// Reads again if a client edits the session meanwhile. Appends do not disturb it.
     pub async fn take(sessions: &Sessions, id: &str, call: &Call) -> Outcome<Self> {
+        Ok(Self::take_with_blocks(sessions, id, call).await?.0)
+    }
+
+    /// Also returns the keys and states of its blocks, unless the server is too old to read them at a revision.
+    pub async fn take_with_blocks(
+        sessions: &Sessions,
+        id: &str,
+        call: &Call,
+    ) -> Outcome<(Self, Option<Vec<ManifestBlock>>)> {
         for _ in 0..MAX_CHANGES {
             let info = sessions.get(id, call).await?;
             within_limits(info.blocks, info.tokens)?;
@@ -33,16 +42,12 @@ impl SessionSnapshot {
                 async { Ok::<_, kvkeep_client::Error>((at.tokens(0, None, call).await?, at.manifest(call).await?)) };
             match read.await {
                 Ok((tokens, blocks)) => {
-                    return Ok(Self {
-                        info,
-                        tokens,
-                        digests: blocks.iter().map(|block| block.digest).collect(),
-                        branches,
-                    });
+                    let digests = blocks.iter().map(|block| block.digest).collect();
+                    return Ok((Self { info, tokens, digests, branches }, Some(blocks)));
                 }
                 Err(error) if error.kind() == Refused(ErrorKind::Conflict) => {}
                 Err(error) if error.kind() == Refused(ErrorKind::Config) => {
-                    return Self::take_from_old_server(sessions, id, call).await;
+                    return Ok((Self::take_from_old_server(sessions, id, call).await?, None));
                 }
                 Err(error) => return Err(error.into()),
             }

@@ -273,10 +273,10 @@ impl Request {
             match sessions.at(&session.id, saved.session.revision()).append(&append, &call).await {
                 // A server or a node up to 0.5 checks only the length.
                 Err(error) if error.kind() == Refused(ErrorKind::Config) => {
-                    drop(sessions.append(&session.id, &append, &call).await?)
+                    sessions.append(&session.id, &append, &call).await?
                 }
-                appended => drop(appended?),
-            }
+                appended => appended?.0,
+            };
         }
         Ok(())
     }

@@ -68,9 +68,9 @@ impl Sessions {
         call: &Call,
     ) -> Result<Saved> {
         conversation.check()?;
-        let in_steps = SdkSave { sessions: self, options, how, call };
+        let in_steps = SdkSave { sessions: self, open: &options.open, replace: options.replace, how, call };
         if !self.has_revisions() || !fits_one_call(&conversation.token_ids, &conversation.keys, &[]) {
-            return in_steps.in_steps(id, conversation).await;
+            return in_steps.run(id, conversation).await;
         }
         let whole = self.with_time_for(&conversation.token_ids, &conversation.keys, call);
         let until = Instant::now() + self.ns.client.shared.within(&whole);
@@ -78,7 +78,7 @@ impl Sessions {
         let (opened, _) = self.open_as(id, &options.open, how, &rest()).await?;
         // The open can have reached another server than the last call.
         if !self.has_revisions() {
-            return in_steps.in_steps(id, conversation).await;
+            return in_steps.run(id, conversation).await;
         }
         let sent = AtomicU32::new(0);
         let error = match self.save_at(id, (conversation, options.replace), opened.revision(), &sent, &rest()).await {
@@ -87,7 +87,7 @@ impl Sessions {
         };
         match error.kind() {
             // A node of the cluster is too old.
-            ErrorKind::Refused(CoreKind::Config) | ErrorKind::Version => in_steps.in_steps(id, conversation).await,
+            ErrorKind::Refused(CoreKind::Config) | ErrorKind::Version => in_steps.run(id, conversation).await,
             ErrorKind::Refused(CoreKind::Conflict | CoreKind::UnknownSession) if sent.load(Ordering::Relaxed) > 1 => {
                 let message = "it is unknown whether the save was made, and another client has changed the session; repeat the save";
                 Err(kvkeep_core::Error::new(CoreKind::Unavailable, message).with("session", id).into())

@@ -5,19 +5,20 @@ use kvkeep_wire::sessions::{Append, Appended, Conversation, ManifestBlock, SaveP
 
 use crate::call::Call;
 use crate::error::{Error, ErrorKind, Result};
-use crate::sessions::{Opening, SaveOptions, SessionHint, Sessions};
+use crate::sessions::{OpenSession, Opening, SessionHint, Sessions};
 
 /// Sends the calls of one save to the server.
 pub(super) struct SdkSave<'a> {
     pub sessions: &'a Sessions,
-    pub options: &'a SaveOptions,
+    pub open: &'a OpenSession,
+    pub replace: bool,
     pub how: Opening,
     pub call: &'a Call,
 }
 
 impl SdkSave<'_> {
-    pub async fn in_steps(&self, id: &str, conversation: &Conversation) -> Result<Saved> {
-        save(self, id, conversation, self.options.replace).await
+    pub async fn run(&self, id: &str, conversation: &Conversation) -> Result<Saved> {
+        save(self, id, conversation, self.replace).await
     }
 }
 
@@ -37,7 +38,7 @@ impl SavePort for SdkSave<'_> {
     }
 
     async fn open(&self, id: &str) -> Result<SessionInfo> {
-        Ok(self.sessions.open_as(id, &self.options.open, self.how, self.call).await?.0)
+        Ok(self.sessions.open_as(id, self.open, self.how, self.call).await?.0)
     }
 
     async fn get(&self, id: &str) -> Result<SessionInfo> {

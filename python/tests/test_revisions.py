@@ -79,7 +79,7 @@ def test_a_change_is_made_only_at_its_revision(ns, change, overtaken_by):
         assert ns.sessions.tokens("copy" if change == "fork" else "bob").ids == expected[change]
 
 
-@pytest.mark.parametrize("change", ["append", "save"])
+@pytest.mark.parametrize("change", ["append", "save", "fork"])
 def test_a_change_whose_reply_was_lost_can_be_repeated_but_undoes_no_later_one(ns, change):
     call = changes(ns, say(ns, text(1, 40)).session.revision)[change]
     call()
@@ -89,6 +89,12 @@ def test_a_change_whose_reply_was_lost_can_be_repeated_but_undoes_no_later_one(n
     say(ns, text(3, 30))
     refused("conflict", call)
     assert stored(ns)[0] == text(3, 30)
+
+
+def test_a_fork_of_a_revision_does_not_pass_off_an_older_fork_as_its_result(ns):
+    changes(ns, say(ns, text(1, 40)).session.revision)["fork"]()
+    refused("conflict", changes(ns, say(ns, text(2, 40)).session.revision)["fork"])
+    assert stored(ns, "copy") == [text(1, 40)]
 
 
 def test_appends_can_follow_each_other_by_their_revisions(ns):
@@ -142,6 +148,24 @@ def test_a_reader_gets_only_conversations_that_were_saved(ns):
             is_saved = ns.sessions.tokens("bob", call=kvkeep.Call(deadline=100)).ids in conversations
             assert is_saved
         editing.result()
+
+
+def test_a_fork_that_is_deleted_at_once_still_reports_what_it_has_made(ns):
+    say(ns, text(1, 40))
+    has_ended = threading.Event()
+
+    def delete():
+        while not has_ended.is_set():
+            ns.sessions.delete("copy")
+
+    with ThreadPoolExecutor() as pool:
+        deleters = [pool.submit(delete) for _ in range(4)]
+        try:
+            assert {ns.sessions.fork("bob", "copy")[0].tokens for _ in range(200)} == {40}
+        finally:
+            has_ended.set()
+    for deleter in deleters:
+        deleter.result()
 
 
 def test_many_saves_at_once_all_end_in_the_session_or_a_branch(server):

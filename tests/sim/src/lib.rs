@@ -23,6 +23,7 @@ mod consensus;
 mod disasters;
 mod disk;
 pub mod history;
+#[expect(dead_code, reason = "no simulated reply describes its session")]
 #[path = "../../../kvstore/node/src/sessions/machine.rs"]
 mod machine;
 mod network;

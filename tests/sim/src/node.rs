@@ -27,7 +27,7 @@ use crate::Bug;
 use crate::admin::SimMembership;
 use crate::consensus::{Machine, Signal, SimGroup, Transport};
 use crate::disk::{Blocks, HANDLE, part};
-use crate::machine::SessionMachine;
+use crate::machine::{AppliedChange, SessionMachine};
 use crate::network::Cluster;
 use crate::peers::Peers;
 use crate::ports::{SimMachine, namespace, wall_clock_ms};
@@ -316,7 +316,7 @@ impl SessionLog for SimNode {
         if matches!(command, SessionCommand::RemoveReplica { node, .. } if self.members().get(*node).is_none()) {
             self.cluster.promises.lock().give_up(command);
         }
-        self.group.change(command.encode()).await
+        Ok(self.group.change::<AppliedChange>(command.encode()).await?.outcome)
     }
 
     async fn next_gc_epoch(&self) -> Result<u64> {

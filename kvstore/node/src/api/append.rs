@@ -21,13 +21,13 @@ impl SessionApi {
         call: &ApiCall,
         request: v1::AppendSessionRequest,
     ) -> Result<v1::AppendSessionReply> {
-        let required = self.sessions.required_revision(&request.if_revision)?;
+        let required = self.sessions.edits.required_revision(&request.if_revision)?;
         if required.is_none() && !request.is_large {
             return self.append_step(call, request).await;
         }
         let v1::AppendSessionRequest { name, from_block, keys, from_token, token_ids, content, .. } = request;
         let append = Append { from_block, keys, from_token, token_ids, content };
-        if required.is_none() && (append.keys.len() > MAX_EDIT_BLOCKS || !self.sessions.can_edit()) {
+        if required.is_none() && (append.keys.len() > MAX_EDIT_BLOCKS || !self.sessions.edits.are_enabled()) {
             let Appended { blocks, tokens, repeated, copies, wanted_copies } =
                 self.append_in_steps(call, name, &append).await?;
             return Ok(v1::AppendSessionReply {

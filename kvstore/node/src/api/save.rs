@@ -54,7 +54,7 @@ pub async fn save_session(api: &Api, call: &ApiCall, request: v1::SaveSessionReq
     let conversation = Conversation::new(token_ids, keys, namespace.layout.tokens_per_block);
     conversation.check()?;
     let open = v1::OpenSessionRequest { durability, ttl_ms, priority, attributes, implicit, ..Default::default() };
-    let required = api.sessions.required_revision(&request.if_revision)?;
+    let required = api.sessions.edits.required_revision(&request.if_revision)?;
     if required.is_some() && open != v1::OpenSessionRequest::default() {
         let message = "a save that requires a revision does not open its session, so it takes no properties";
         return Err(Error::new(ErrorKind::InvalidArgument, message));
@@ -70,7 +70,7 @@ pub async fn save_session(api: &Api, call: &ApiCall, request: v1::SaveSessionReq
         open,
     };
     let saving = async {
-        if required.is_none() && (conversation.keys.len() > MAX_EDIT_BLOCKS || !api.sessions.can_edit()) {
+        if required.is_none() && (conversation.keys.len() > MAX_EDIT_BLOCKS || !api.sessions.edits.are_enabled()) {
             return save_in_steps(&port, name.id.as_str(), &conversation, replace).await;
         }
         let digests = api.blocks.digests(call.caller, handle, conversation.keys.iter().map(|key| &key[..]));
@@ -146,7 +146,7 @@ struct Decision {
 impl Saving<'_> {
     async fn run(mut self) -> Result<v1::SaveSessionReply> {
         let ServerSave { api, call, .. } = *self.port;
-        let _turn = api.sessions.save_turns.wait(self.name).await;
+        let _turn = api.sessions.edits.turn_to_save(self.name).await;
         let may_open = self.required.is_none();
         let mut opened_uid = None;
         let mut full = None;

@@ -29,8 +29,6 @@ use crate::sessions::private::private_namespace;
 use crate::sessions::{ForkSource, Sessions, is_private};
 use crate::telemetry::Telemetry;
 
-/// How often a session is opened for one call, if other clients delete it at once.
-const MAX_OPENS: u32 = 3;
 /// Maximum number of sessions in one page.
 const MAX_PAGE: u32 = 1000;
 /// Sessions of one page if the client names no size.
@@ -90,15 +88,8 @@ impl SessionApi {
             name.namespace = handle.namespace;
         }
         let declared = (!request.implicit || declared != Declared::default()).then_some(&declared);
-        let mut opens = 1;
-        loop {
-            let created = self.open(call, handle, &name, declared, &from, request.unused_id).await?;
-            match self.session_info(call, &name).await {
-                // Another client has deleted the session in between.
-                Err(error) if error.kind() == ErrorKind::UnknownSession && opens < MAX_OPENS => opens += 1,
-                session => return Ok(v1::OpenSessionReply { session: session?, created }),
-            }
-        }
+        let (session, created) = self.open(call, handle, &name, declared, &from, request.unused_id).await?;
+        Ok(v1::OpenSessionReply { session: Some(self.session_to_proto(&name, &session)), created })
     }
 
     /// Returns the handle for a private session. Its namespace gets the layout and the weights of `handle`.
@@ -122,7 +113,7 @@ impl SessionApi {
         self.removals.update_weights(caller, own.namespace.handle(), weights_id.clone()).await
     }
 
-    /// Opens or forks a session, and returns whether it is new. Without `declared`, nobody asks to keep it.
+    /// Opens or forks a session, and returns it and whether it is new. Without `declared`, nobody asks to keep it.
     async fn open(
         &self,
         call: &ApiCall,
@@ -131,7 +122,7 @@ impl SessionApi {
         declared: Option<&Declared>,
         from: &Option<ForkSource>,
         is_unused: bool,
-    ) -> Result<bool> {
+    ) -> Result<(Arc<Session>, bool)> {
         for _ in 0..MAX_LOOKUPS {
             let (since, has_parent) =
                 self.idle.prepare_open(call, name, from.as_ref().map(|parent| &parent.id), declared, is_unused).await?;
@@ -140,7 +131,7 @@ impl SessionApi {
                 .open_session(call.caller, handle, name.id.clone(), declared.cloned(), from.clone(), since)
                 .await
             {
-                Ok(Some(created)) => return Ok(created),
+                Ok(Some(opened)) => return Ok(opened),
                 Ok(None) => {}
                 // The parent has left in the meantime.
                 Err(error)
@@ -284,10 +275,33 @@ impl SessionApi {
     pub async fn fork_session(&self, call: &ApiCall, request: v1::ForkSessionRequest) -> Result<v1::ForkSessionReply> {
         let (handle, parent) = named(request.from)?;
         let name = SessionName { namespace: handle.namespace, id: SessionId::new(&request.session_id)? };
-        let revision = self.sessions.required_revision(&request.if_revision)?;
-        let from = Some(ForkSource { id: parent.id, blocks: (!request.whole).then_some(request.at_block), revision });
-        let created = self.open(call, handle, &name, Some(&Declared::default()), &from, false).await?;
-        Ok(v1::ForkSessionReply { session: self.session_info(call, &name).await?, created })
+        let revision = self.sessions.edits.required_revision(&request.if_revision)?;
+        let blocks = (!request.whole).then_some(request.at_block);
+        let from = Some(ForkSource { id: parent.id.clone(), blocks, revision });
+        let (fork, created) = self.open(call, handle, &name, Some(&Declared::default()), &from, false).await?;
+        if let Some(revision) = revision.filter(|_| !created) {
+            self.check_repeated_fork(call, (&parent, revision), &fork, blocks).await?;
+        }
+        Ok(v1::ForkSessionReply { session: Some(self.session_to_proto(&name, &fork)), created })
+    }
+
+    /// Fails unless a session that existed already has what a fork of this revision would have given it.
+    async fn check_repeated_fork(
+        &self,
+        call: &ApiCall,
+        (parent, revision): (&SessionName, SessionRevision),
+        fork: &Session,
+        blocks: Option<u64>,
+    ) -> Result<()> {
+        let (namespace, source) = self.record(call, parent).await?;
+        source.check_revision(&parent.id, revision)?;
+        let tokens = blocks.map_or(u64::MAX, |blocks| blocks.saturating_mul(namespace.layout.tokens_per_block.into()));
+        let expected = source.shortened(&parent.id, source.weights_version, SessionCut { blocks, tokens })?;
+        if fork.manifest == expected.manifest && fork.token_blocks == expected.token_blocks {
+            return Ok(());
+        }
+        let message = "the fork exists with other content; delete it, or choose another id";
+        Err(Error::new(ErrorKind::Conflict, message))
     }
 
     /// Keeps only the first blocks of a session. If none are kept, the session gets the weights version of the handle.
@@ -301,15 +315,12 @@ impl SessionApi {
         let tokens_per_block = u64::from(namespace.layout.tokens_per_block);
         let tokens = if request.keep_tokens { u64::MAX } else { request.blocks.saturating_mul(tokens_per_block) };
         let cut = SessionCut { blocks: Some(request.blocks), tokens };
-        let required = self.sessions.required_revision(&request.if_revision)?;
+        let required = self.sessions.edits.required_revision(&request.if_revision)?;
         let required = self.prepare_cut(call, &name, cut, required).await?;
         let needed = if request.blocks == 0 { Needed::Record } else { Needed::Blocks };
         let truncate = || self.sessions.truncate_session(call.caller, &name, handle.weights_version, cut, required);
-        let session = match self.idle.with_session(call, &name, (Intent::Change, needed), truncate).await? {
-            Some(session) => Some(self.session_to_proto(&name, &session)),
-            None => self.session_info(call, &name).await?,
-        };
-        Ok(v1::TruncateSessionReply { session })
+        let session = self.idle.with_session(call, &name, (Intent::Change, needed), truncate).await?;
+        Ok(v1::TruncateSessionReply { session: Some(self.session_to_proto(&name, &session)) })
     }
 
     /// Keeps the archived copy of a damaged session before a cut. The session gets another uid from that, so this returns the revision
@@ -362,10 +373,9 @@ impl SessionApi {
         self.blocks.views.get(call.caller.tenant, name.namespace)?;
         let set = SessionCommand::Set { name: name.clone(), change: SessionChange::Pinned { tier, max_blocks } };
         let needed = if tier.is_some() { Needed::Blocks } else { Needed::Record };
-        self.idle
-            .with_session(call, name, (Intent::Change, needed), || self.sessions.change_with_pins(name, set.clone()))
-            .await?;
-        self.session_info(call, name).await
+        let change = || self.sessions.change_with_pins(name, set.clone());
+        let session = self.idle.with_session(call, name, (Intent::Change, needed), change).await?.into_session()?;
+        Ok(Some(self.session_to_proto(name, &session)))
     }
 
     /// Passes the expected continuation and the priority of a session to the eviction policy. Only the priority needs a stored
@@ -415,8 +425,8 @@ impl SessionApi {
         request: v1::CloseSessionRequest,
     ) -> Result<v1::CloseSessionReply> {
         let (_, name) = named(request.name)?;
-        self.set(call, &name, SessionChange::Open(false)).await?;
-        Ok(v1::CloseSessionReply { session: self.session_info(call, &name).await? })
+        let session = self.set(call, &name, SessionChange::Open(false)).await?;
+        Ok(v1::CloseSessionReply { session: Some(self.session_to_proto(&name, &session)) })
     }
 
     /// Deletes a session. The next garbage collection releases the blocks that only this session needs.
@@ -426,11 +436,11 @@ impl SessionApi {
         request: v1::DeleteSessionRequest,
     ) -> Result<v1::DeleteSessionReply> {
         let (_, name) = named(request.name)?;
-        let required = self.sessions.required_revision(&request.if_revision)?;
-        if required.is_some() && (request.only_uid != 0 || request.superseded || request.erase) {
+        let required = self.sessions.edits.required_revision(&request.if_revision)?;
+        if required.is_some() && (request.only_uid != 0 || request.superseded) {
             return Err(Error::new(
                 ErrorKind::InvalidArgument,
-                "a deletion that requires a revision has no other option",
+                "a deletion that requires a revision takes neither `only_uid` nor `superseded`",
             ));
         }
         self.idle.check_without_archive(call, &name).await?;
@@ -447,7 +457,7 @@ impl SessionApi {
             let (removals, caller) = (Arc::clone(&self.removals), call.caller);
             let deleting = async move {
                 if let Some(revision) = required {
-                    removals.delete_session_at(caller, &name, revision).await.map(|()| true)
+                    removals.delete_session_at(caller, &name, revision, request.erase).await.map(|()| true)
                 } else if request.erase {
                     removals.erase_session(caller, &name).await
                 } else {
@@ -457,11 +467,6 @@ impl SessionApi {
             finish(call, "the deadline passed before the deletion; it may still be made", deleting).await??
         };
         Ok(v1::DeleteSessionReply { deleted })
-    }
-
-    async fn session_info(&self, call: &ApiCall, name: &SessionName) -> Result<Option<v1::SessionInfo>> {
-        let (_, session) = self.record(call, name).await?;
-        Ok(Some(self.session_to_proto(name, &session)))
     }
 
     /// Returns a session and its namespace, even if it is idle.
@@ -487,7 +492,7 @@ impl SessionApi {
         Ok((namespace, session))
     }
 
-    async fn set(&self, call: &ApiCall, name: &SessionName, change: SessionChange) -> Result<()> {
+    async fn set(&self, call: &ApiCall, name: &SessionName, change: SessionChange) -> Result<Arc<Session>> {
         self.idle
             .with_session(call, name, (Intent::Change, Needed::Record), || {
                 self.sessions.set_session(call.caller, name, change)

@@ -80,11 +80,11 @@ impl ClusterLog for NodePorts {
             SessionCommand::Erase { name, .. } | SessionCommand::Delete { name } if name.id.as_internal().is_none() => {
                 self.sessions.remove(&name.clone(), command).await
             }
-            SessionCommand::Replace { name, id, .. } if id.as_internal().is_none() => {
-                self.sessions
-                    .change_with_pins(&SessionName { namespace: name.namespace, id: id.clone() }, command)
-                    .await
-            }
+            SessionCommand::Replace { name, id, .. } if id.as_internal().is_none() => self
+                .sessions
+                .change_with_pins(&SessionName { namespace: name.namespace, id: id.clone() }, command)
+                .await
+                .map(|applied| applied.outcome),
             _ => self.sessions.group.change(&command).await,
         }
     }

@@ -83,19 +83,27 @@ impl Removals {
         self.delete_unchecked(&namespace, name).await
     }
 
-    /// Deletes a session if it has this revision. Its branches must stay otherwise, so they follow it.
+    /// Deletes a session if it has this revision, or with `erase` does what [`Self::erase_session`] does. Its branches must stay
+    /// otherwise, so they follow it.
     pub(crate) async fn delete_session_at(
         &self,
         caller: Caller,
         name: &SessionName,
         revision: SessionRevision,
+        erase: bool,
     ) -> Result<()> {
         let (namespace, session) = self.sessions.session(caller, name).await?;
         session.check_revision(&name.id, revision)?;
         let owns_namespace = is_owner(&namespace.name, &name.id);
         if let Some(Lifecycle { deletions, ports, .. }) = self.lifecycle.as_deref().filter(|_| !owns_namespace) {
             let place = ports.place(name)?;
-            deletions.check_no_better_copy(&place, deadline()).await?;
+            if erase {
+                deletions
+                    .delete_in_former_namespaces(&ports.log.tenant_name(caller.tenant), &name.id, deadline())
+                    .await?;
+            } else {
+                deletions.check_no_better_copy(&place, deadline()).await?;
+            }
             return deletions.delete_at(&place, revision, deadline()).await;
         }
         let delete = SessionCommand::Delete { name: name.clone() }.if_revision(name, Some(revision));

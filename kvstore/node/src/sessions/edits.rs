@@ -4,35 +4,25 @@ use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 
 use kvkeep_core::session::{
-    EDIT_VERSION, Session, SessionCommand, SessionCut, SessionEdit, SessionId, SessionName, SessionOutcome,
-    SessionRevision, has_other_revision,
+    EDIT_VERSION, Session, SessionCommand, SessionCut, SessionEdit, SessionId, SessionName, SessionRevision,
 };
 use kvkeep_core::{Error, ErrorKind, Result, WeightsVersion};
 use kvkeep_lifecycle::branches;
-use kvkeep_store::Caller;
+use kvkeep_store::BlockStore;
 use kvkeep_wire::branch_ids;
 use kvkeep_wire::sessions::{MAX_PENDING_MS, revision_from_proto};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
-use super::Sessions;
+use super::group::SessionGroup;
+use crate::cluster::Cluster;
 
-/// Lets this node's saves to one session take turns. They would be right without that, but a slow one could lose every race.
-#[derive(Default)]
-pub(crate) struct SaveTurns(parking_lot::Mutex<HashMap<SessionName, Weak<Mutex<()>>>>);
-
-impl SaveTurns {
-    /// Waits for the saves that came before.
-    pub(crate) async fn wait(&self, name: &SessionName) -> OwnedMutexGuard<()> {
-        self.queue_of(name).lock_owned().await
-    }
-
-    fn queue_of(&self, name: &SessionName) -> Arc<Mutex<()>> {
-        let mut all = self.0.lock();
-        all.retain(|_, queue| queue.strong_count() > 0);
-        let queue = all.get(name).and_then(Weak::upgrade).unwrap_or_default();
-        all.insert(name.clone(), Arc::downgrade(&queue));
-        queue
-    }
+/// Prepares the changes that depend on the state of a session.
+pub(crate) struct SessionEdits {
+    group: SessionGroup,
+    blocks: Arc<BlockStore>,
+    /// `None`: this node has no cluster.
+    cluster: Option<Arc<Cluster>>,
+    save_queues: parking_lot::Mutex<HashMap<SessionName, Weak<Mutex<()>>>>,
 }
 
 /// Draws the id and the unique number for a new branch of a session.
@@ -40,12 +30,33 @@ pub(crate) fn new_branch(session: &SessionId) -> Result<(SessionId, u64)> {
     Ok((SessionId::new(&branch_ids::make(session.as_str(), rand::random()))?, rand::random::<u64>().max(1)))
 }
 
-impl Sessions {
+impl SessionEdits {
+    pub(super) fn new(group: &SessionGroup, blocks: &Arc<BlockStore>, cluster: Option<&Arc<Cluster>>) -> Self {
+        Self {
+            group: group.clone(),
+            blocks: Arc::clone(blocks),
+            cluster: cluster.cloned(),
+            save_queues: Default::default(),
+        }
+    }
+
+    /// Waits for this node's earlier saves to a session. They would be right without taking turns, but a slow one could lose every race.
+    pub(crate) async fn turn_to_save(&self, name: &SessionName) -> OwnedMutexGuard<()> {
+        self.save_queue(name).lock_owned().await
+    }
+
+    fn save_queue(&self, name: &SessionName) -> Arc<Mutex<()>> {
+        let mut all = self.save_queues.lock();
+        all.retain(|_, queue| queue.strong_count() > 0);
+        let queue = all.get(name).and_then(Weak::upgrade).unwrap_or_default();
+        all.insert(name.clone(), Arc::downgrade(&queue));
+        queue
+    }
+
     /// Whether all nodes can apply edits and conditions.
-    pub(crate) fn can_edit(&self) -> bool {
-        let remote = self.replicas.remote.as_ref();
+    pub(crate) fn are_enabled(&self) -> bool {
         let has_edits = self.group.stored().has_edits();
-        has_edits || remote.is_none_or(|remote| remote.cluster.check_commands(EDIT_VERSION).is_ok())
+        has_edits || self.cluster.as_ref().is_none_or(|cluster| cluster.check_commands(EDIT_VERSION).is_ok())
     }
 
     /// Reads the `if_revision` of a request.
@@ -54,7 +65,7 @@ impl Sessions {
     /// `InvalidArgument`; `Config` if the cluster cannot check it.
     pub(crate) fn required_revision(&self, text: &str) -> Result<Option<SessionRevision>> {
         let revision = revision_from_proto(text)?;
-        if revision.is_some() && !self.can_edit() {
+        if revision.is_some() && !self.are_enabled() {
             let message = "a change cannot require a revision while a node has an older version of kvkeepd, or has not answered \
                            since this one started: see `kvkeep cluster status`";
             return Err(Error::new(ErrorKind::Config, message));
@@ -62,49 +73,37 @@ impl Sessions {
         Ok(revision)
     }
 
-    /// Removes the end of a session. Returns the result if the truncation has depended on a revision.
+    /// Returns the command that truncates a session which has just been read.
     ///
     /// Clients up to release 0.5 fork a session, and truncate it in their next call. While such a fork is open, the truncation can
     /// remove a conversation that another client has saved since, so that one is kept as a branch, too.
-    pub(crate) async fn truncate_session(
-        self: &Arc<Self>,
-        caller: Caller,
-        name: &SessionName,
+    pub(super) fn truncation(
+        &self,
+        (name, session): (&SessionName, &Session),
         weights_version: WeightsVersion,
         cut: SessionCut,
         required: Option<SessionRevision>,
-    ) -> Result<Option<Arc<Session>>> {
-        loop {
-            let (_, session) = self.session(caller, name).await?;
-            let forks = self.open_forks(name);
-            if required.is_none() && (forks.is_empty() || !self.can_edit()) {
-                self.change_with_pins(name, SessionCommand::Truncate { name: name.clone(), weights_version, cut })
-                    .await?;
-                return Ok(None);
-            }
-            let has_all =
-                |fork: &Arc<Session>| fork.manifest == session.manifest && fork.token_blocks == session.token_blocks;
-            let is_empty = (session.blocks(), session.tokens) == (0, 0);
-            let needs_branch = required.is_none() && !is_empty && !forks.iter().any(has_all);
-            let edit = SessionEdit {
-                name: name.clone(),
-                uid: session.uid,
-                weights_version,
-                branch: needs_branch.then(|| new_branch(&name.id)).transpose()?,
-                cut: Some(cut),
-                from_block: 0,
-                digests: Vec::new(),
-                texts: Vec::new(),
-                acks: Vec::new(),
-            };
-            let command = SessionCommand::Edit(Box::new(edit)).if_revision(name, required.or(Some(session.revision())));
-            match self.change_with_pins(name, command).await {
-                Ok(SessionOutcome::Edited { session, .. }) => return Ok(Some(session)),
-                Ok(_) => return Err(super::unexpected_outcome()),
-                Err(error) if required.is_none() && has_other_revision(&error) => {}
-                Err(error) => return Err(error),
-            }
+    ) -> Result<SessionCommand> {
+        let forks = self.open_forks(name);
+        if required.is_none() && (forks.is_empty() || !self.are_enabled()) {
+            return Ok(SessionCommand::Truncate { name: name.clone(), weights_version, cut });
         }
+        let has_all =
+            |fork: &Arc<Session>| fork.manifest == session.manifest && fork.token_blocks == session.token_blocks;
+        let is_empty = (session.blocks(), session.tokens) == (0, 0);
+        let needs_branch = required.is_none() && !is_empty && !forks.iter().any(has_all);
+        let edit = SessionEdit {
+            name: name.clone(),
+            uid: session.uid,
+            weights_version,
+            branch: needs_branch.then(|| new_branch(&name.id)).transpose()?,
+            cut: Some(cut),
+            from_block: 0,
+            digests: Vec::new(),
+            texts: Vec::new(),
+            acks: Vec::new(),
+        };
+        Ok(SessionCommand::Edit(Box::new(edit)).if_revision(name, required.or(Some(session.revision()))))
     }
 
     /// Returns the branches whose clients may still truncate the session.

@@ -13,7 +13,7 @@ use kvkeep_core::{Durability, Error, MemberId, NamespaceId, Result, TenantId};
 use kvkeep_raft::RaftGroupId;
 use parking_lot::{RwLock, RwLockReadGuard};
 
-use super::machine::SessionMachine;
+use super::machine::{AppliedChange, SessionMachine};
 use crate::catalogue::consensus::{Consensus, ConsensusGroup, FirstState, raft_error};
 
 /// Maximum number of sessions that one request for a list looks at.
@@ -41,6 +41,13 @@ impl SessionFilter {
         self.durability.is_none_or(|asked| asked == durability)
             && self.open.is_none_or(|asked| asked == open)
             && self.attributes.iter().all(|(k, v)| attributes.get(k) == Some(v))
+    }
+}
+
+impl AppliedChange {
+    /// For a command that leaves a session.
+    pub(crate) fn into_session(self) -> Result<Arc<Session>> {
+        self.session.ok_or_else(super::unexpected_outcome)
     }
 }
 
@@ -77,7 +84,12 @@ impl SessionGroup {
 
     /// Makes a change. Fails if raft or the rules of the sessions refuse it.
     pub(crate) async fn change(&self, command: &SessionCommand) -> Result<SessionOutcome> {
-        self.group.propose::<Result<SessionOutcome>>(command.encode()).await?
+        Ok(self.apply(command).await?.outcome)
+    }
+
+    /// As [`Self::change`], with the session that the command has changed.
+    pub(crate) async fn apply(&self, command: &SessionCommand) -> Result<AppliedChange> {
+        self.group.propose::<Result<AppliedChange>>(command.encode()).await?
     }
 
     /// Returns the raft group.

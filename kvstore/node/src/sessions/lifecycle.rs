@@ -6,13 +6,14 @@ use std::sync::Arc;
 use kvkeep_core::catalogue::NamespaceRecord;
 use kvkeep_core::session::{
     Declared, Session, SessionChange, SessionCommand, SessionCut, SessionId, SessionName, SessionOutcome,
-    SessionRevision,
+    SessionRevision, has_other_revision,
 };
-use kvkeep_core::{Durability, Error, ErrorKind, Handle, Result};
+use kvkeep_core::{Durability, Error, ErrorKind, Handle, Result, WeightsVersion};
 use kvkeep_store::Caller;
 use kvkeep_wire::branch_ids;
 use kvkeep_wire::convert::session_number;
 
+use super::machine::AppliedChange;
 use super::persistent::declare_kind;
 use super::priority::NamedSession;
 use super::private::{is_owner, is_private};
@@ -48,17 +49,17 @@ impl Sessions {
         self: &Arc<Self>,
         name: &SessionName,
         command: SessionCommand,
-    ) -> Result<SessionOutcome> {
+    ) -> Result<AppliedChange> {
         let (sessions, name) = (Arc::clone(self), name.clone());
         let change = async move {
-            let outcome = sessions.group.change(&command).await?;
+            let applied = sessions.group.apply(&command).await?;
             sessions.pins.settle_pins(&name).await;
-            Ok(outcome)
+            Ok(applied)
         };
         crate::tasks::spawn(change).await.map_err(|_| cut_short())?
     }
 
-    /// Opens a session, and returns whether it is new. `since` is the last departure before the caller has looked for it in the
+    /// Opens a session, and returns it and whether it is new. `since` is the last departure before the caller has looked for it in the
     /// archive. `None`: it must look again. Without `declared`, nobody asks to keep the session.
     ///
     /// # Errors
@@ -71,7 +72,7 @@ impl Sessions {
         declared: Option<Declared>,
         from: Option<ForkSource>,
         since: u64,
-    ) -> Result<Option<bool>> {
+    ) -> Result<Option<(Arc<Session>, bool)>> {
         let namespace = self.namespaces.current_namespace(caller, handle)?;
         let is_implicit =
             declared.is_none() && from.is_none() && !is_private(&namespace.name) && self.implicit.are_enabled();
@@ -106,7 +107,8 @@ impl Sessions {
         if let Some((parent, revision)) = required {
             open = open.if_revision(&parent, revision);
         }
-        let created = match self.group.change(&open).await? {
+        let applied = self.group.apply(&open).await?;
+        let created = match applied.outcome {
             SessionOutcome::Opened { created } => created,
             SessionOutcome::Moved => return Ok(None),
             _ => return Err(unexpected_outcome()),
@@ -114,17 +116,40 @@ impl Sessions {
         if ttl_ms != 0 {
             branches::share_ttl(&self.group, &name, ttl_ms).await?;
         }
-        Ok(Some(created))
+        Ok(Some((applied.into_session()?, created)))
+    }
+
+    /// Removes the end of a session. Returns the result.
+    pub(crate) async fn truncate_session(
+        self: &Arc<Self>,
+        caller: Caller,
+        name: &SessionName,
+        weights_version: WeightsVersion,
+        cut: SessionCut,
+        required: Option<SessionRevision>,
+    ) -> Result<Arc<Session>> {
+        loop {
+            let (_, session) = self.session(caller, name).await?;
+            let command = self.edits.truncation((name, &session), weights_version, cut, required)?;
+            match self.change_with_pins(name, command).await {
+                Err(error) if required.is_none() && has_other_revision(&error) => {}
+                applied => return applied?.into_session(),
+            }
+        }
     }
 
     /// Changes a property of a session.
     ///
     /// # Errors
     /// `UnknownSession`; `TooLarge` if the tenant would have too many pinned blocks.
-    pub(crate) async fn set_session(&self, caller: Caller, name: &SessionName, change: SessionChange) -> Result<()> {
+    pub(crate) async fn set_session(
+        &self,
+        caller: Caller,
+        name: &SessionName,
+        change: SessionChange,
+    ) -> Result<Arc<Session>> {
         self.session(caller, name).await?;
-        self.group.change(&SessionCommand::Set { name: name.clone(), change }).await?;
-        Ok(())
+        self.group.apply(&SessionCommand::Set { name: name.clone(), change }).await?.into_session()
     }
 
     /// Deletes a session of any tenant from the cluster, and not from the archive.
@@ -147,7 +172,7 @@ impl Sessions {
         {
             self.erasures.record_session(name, before).await?;
         }
-        let outcome = self.change_with_pins(name, command).await?;
+        let outcome = self.change_with_pins(name, command).await?.outcome;
         if let Some(before) = before.filter(|s| s.priority != 0 && outcome != SessionOutcome::Moved) {
             self.hints.apply_priority(name, &Session { priority: 0, ..Session::clone(&before) }, 0).await;
         }

@@ -7,12 +7,13 @@
 //! garbage collection  mark the blocks of all sessions -> release blocks without a mark that only sessions needed
 //! ```
 //! Read `machine` (the state machine) and `group` (requests to it) first. [`Sessions`] opens, changes and drops sessions (`lifecycle`,
-//! `append`, `edits`, `manifest`), also in the background (`maintenance`, `orphans`). It has these parts:
+//! `append`, `manifest`), also in the background (`maintenance`, `orphans`). It has these parts:
 //!
 //! | part | files | job |
 //! |---|---|---|
 //! | `TokenStore` | `token_blocks` | the token ids |
 //! | `Replicas` | `replicate`, `gc` | the durable blocks on this node and on others |
+//! | `SessionEdits` | `edits` | prepares changes that depend on a revision |
 //! | `Erasures` | `erasures` | removes the cached blocks of deleted sessions |
 //! | `ImplicitSessions` | `implicit` | limits the sessions that nobody asked to keep |
 //! | `Pins` | `pins` | keeps blocks in a tier |
@@ -61,6 +62,7 @@ use crate::catalogue::namespaces::Namespaces;
 use crate::cluster::RemoteBlocks;
 use crate::config::Config;
 use crate::telemetry::counters::NodeCounters;
+use edits::SessionEdits;
 use erasures::Erasures;
 use group::SessionGroup;
 use health::SessionChecks;
@@ -86,7 +88,7 @@ pub struct Sessions {
     pub(crate) checks: Arc<SessionChecks>,
     pub(crate) erasures: Arc<Erasures>,
     pub(crate) implicit: Arc<ImplicitSessions>,
-    pub(crate) save_turns: edits::SaveTurns,
+    pub(crate) edits: SessionEdits,
     pins: Pins,
     blocks: Arc<BlockStore>,
     catalogue: Arc<Registry>,
@@ -120,7 +122,7 @@ impl Sessions {
             hints: SessionHints::new(&group, blocks, config.policy_clock),
             checks: SessionChecks::new(&group, blocks, catalogue, &replicas, cluster, counters, has_archive),
             implicit: ImplicitSessions::new(config, &group, &replicas),
-            save_turns: edits::SaveTurns::default(),
+            edits: SessionEdits::new(&group, blocks, cluster),
             pins: Pins::new(&group, blocks),
             erasures: Arc::clone(&replicas.erasures),
             group,

@@ -1,4 +1,4 @@
-"""Of two clients that delete the same thing through gateways without a database, only one is told that it has done so."""
+"""A deletion through a gateway without a database takes effect at one moment, whatever another client does meanwhile."""
 
 import itertools
 
@@ -62,3 +62,36 @@ def test_only_one_deletion_succeeds_at_whichever_step_the_other_one_comes(gatewa
             break
         assert statuses == [200, 404], at_step
     assert at_step > 4
+
+
+def continue_during_deletion(paused, other, at_step):
+    """Returns the reply to a request that continues a response, or None if its deletion has fewer steps."""
+    path = only_response(other)
+    replies = []
+    steps = itertools.count()
+
+    def on_step():
+        if next(steps) == at_step:
+            replies.append(None)
+            request = {"model": MODEL, "input": "two", "previous_response_id": path.split("/")[1]}
+            replies[0] = other.request("responses", request)
+        return True
+
+    paused.proxy.on_step = on_step
+    assert paused.request(path, method="DELETE")[0] == 200
+    paused.proxy.on_step = lambda: True
+    eventually(lambda: None not in replies, what="the continuation ends")
+    assert other.request(path)[0] == 404
+    return replies[0] if replies else None
+
+
+def test_a_continuation_that_was_acknowledged_survives_the_deletion_of_the_first_response(gateways):
+    paused, other = gateways
+    acknowledged = 0
+    for at_step in itertools.count():
+        if (reply := continue_during_deletion(paused, other, at_step)) is None:
+            break
+        if reply[0] == 200:
+            acknowledged += 1
+            assert other.request(f"responses/{reply[1]['id']}")[0] == 200, at_step
+    assert acknowledged > 4

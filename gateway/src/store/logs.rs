@@ -10,6 +10,7 @@ use kvkeep_client::ErrorKind::Refused;
 use kvkeep_client::sessions::{Append, Restore};
 use kvkeep_client::{Call, OpenSession, Sessions};
 use kvkeep_core::layout::SizeRule;
+use kvkeep_core::session::EXPECTED_REVISION;
 use kvkeep_core::{Durability, ErrorKind, KvLayout};
 
 use super::frames;
@@ -149,6 +150,24 @@ impl Logs {
     /// Returns whether the session existed.
     pub async fn erase(&self, session: &str) -> Result<bool> {
         Ok(self.sessions.erase(session, &Call::default()).await?)
+    }
+
+    /// As [`Self::erase`]. `None`: the log stays, because another writer has added to it since it was read.
+    pub async fn erase_unchanged(&self, log: &Log) -> Result<Option<bool>> {
+        let name = log.id.to_string();
+        let call = Call::default();
+        loop {
+            let Some(session) = if_known(self.sessions.get(&name, &call).await)? else { return Ok(Some(false)) };
+            if session.tokens != log.words {
+                return Ok(None);
+            }
+            match if_known(self.sessions.at(&name, session.revision()).erase(&call).await) {
+                Err(error) if error.context().any(|(field, _)| field == EXPECTED_REVISION) => {}
+                // A server or a node up to 0.5 cannot check the revision.
+                Err(error) if error.kind() == Refused(ErrorKind::Config) => return self.erase(&name).await.map(Some),
+                erased => return Ok(Some(erased?.is_some())),
+            }
+        }
     }
 
     /// Whether a log has this record after its first `words`.

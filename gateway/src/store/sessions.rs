@@ -82,6 +82,15 @@ impl SessionStore {
         Ok(has_existed)
     }
 
+    /// Erases a log that has nothing but this response, and returns whether it existed. `None`: it has more.
+    async fn erase_if_last(&self, access: &Access, logs: &Logs, log: &Log, response: &str) -> Result<Option<bool>> {
+        let erased = if log.history.has_only(response) { logs.erase_unchanged(log).await? } else { None };
+        if erased.is_some() {
+            self.cache.forget(&access.tenant, &log.id.to_string()).await;
+        }
+        Ok(erased)
+    }
+
     /// The owner of a damaged log must be able to erase what is left of it.
     async fn erase_if_damaged(&self, access: &Access, id: Option<LogId>, error: ApiError) -> Result<bool> {
         let id = id.filter(|_| error.code == UNREADABLE).ok_or(error)?;
@@ -178,15 +187,17 @@ impl Conversations for SessionStore {
 
     async fn delete_response(&self, access: &Access, id: String) -> Result<()> {
         let is_deleted = match read_response(access, &id).await {
-            Ok((logs, log)) if log.history.has_only(&id) => self.erase(access, &logs, log.id).await?,
-            Ok((logs, log)) => {
-                logs.append(&log, &Record::ResponseDeleted(id.clone())).await?;
-                // Reading again notices the deletions of other clients, each of which has seen a response that stays.
-                if logs.read(log.id, &access.memory).await?.is_some_and(|log| log.history.has_only(&id)) {
-                    self.erase(access, &logs, log.id).await?;
+            Ok((logs, log)) => match self.erase_if_last(access, &logs, &log, &id).await? {
+                Some(has_existed) => has_existed,
+                None => {
+                    logs.append(&log, &Record::ResponseDeleted(id.clone())).await?;
+                    // Reading again notices the deletions of other clients, each of which has seen a response that stays.
+                    if let Some(log) = logs.read(log.id, &access.memory).await? {
+                        self.erase_if_last(access, &logs, &log, &id).await?;
+                    }
+                    true
                 }
-                true
-            }
+            },
             Err(error) => self.erase_if_damaged(access, LogId::of_member(&id), error).await?,
         };
         is_deleted.then_some(()).ok_or_else(|| ApiError::not_found("Response", &id))

@@ -80,7 +80,16 @@ impl<'a> SessionAt<'a> {
 
     /// As [`Sessions::delete`].
     pub async fn delete(&self, call: &Call) -> Result<()> {
-        let how = v1::DeleteSessionRequest { if_revision: self.revision.to_string(), ..Default::default() };
+        self.remove(false, call).await
+    }
+
+    /// As [`Sessions::erase`].
+    pub async fn erase(&self, call: &Call) -> Result<()> {
+        self.remove(true, call).await
+    }
+
+    async fn remove(&self, erase: bool, call: &Call) -> Result<()> {
+        let how = v1::DeleteSessionRequest { erase, if_revision: self.revision.to_string(), ..Default::default() };
         self.sessions()?.delete_as(self.id, how, call).await.map(drop)
     }
 }

@@ -168,6 +168,18 @@ def test_a_fork_that_is_deleted_at_once_still_reports_what_it_has_made(ns):
         deleter.result()
 
 
+@pytest.mark.parametrize("has_archive", [False, True])
+def test_only_one_of_several_deletions_finds_a_session_with_branches(monkeypatch, tmp_path, request, has_archive):
+    ns = open_namespace(
+        start_with(f'[archive]\nurl = "{tmp_path}/archive"\n' * has_archive, monkeypatch, tmp_path, request)
+    )
+    with ThreadPoolExecutor(3) as pool:
+        for turn in range(5):
+            for topic in range(4):
+                ns.sessions.save(f"bob {turn}", text(topic, 5), durability="durable")
+            assert sorted(pool.map(ns.sessions.delete, [f"bob {turn}"] * 3)) == [False, False, True]
+
+
 def test_many_saves_at_once_all_end_in_the_session_or_a_branch(server):
     engines = [open_namespace(server, "crowd") for _ in range(8)]
     chats = [text(0, 20) + text(seed + 1, 40) for seed in range(len(engines))]

@@ -78,7 +78,9 @@ impl Deletions {
         self.listing_cache.wait_for_listing().await;
         let own = self.find(place.clone()).await?;
         let ids = self.branches_of(place, own.session.as_ref().err());
-        let had_branches = self.delete_branches(place, ids, deadline).await?;
+        // If another call takes the session first, that one has deleted it, whoever has removed its branches.
+        let is_absent = own.session.is_err();
+        let had_branches = self.delete_branches(place, ids, deadline).await? && is_absent;
         let existed = self.erase(own, None, deadline).await?;
         if existed {
             // A client may have made another branch in the meantime.

@@ -111,7 +111,7 @@ impl Removals {
         if owns_namespace {
             return self.remove_namespace(namespace.tenant, namespace.id, true).await;
         }
-        self.drop_branches(name, Trunk::HasEnded).await.map(drop)
+        self.drop_branches(name, Trunk::HasEnded).await
     }
 
     /// Deletes a session whatever the state of its copy, also in those namespaces of its tenant that only the archive
@@ -137,14 +137,19 @@ impl Removals {
         if let Some(lifecycle) = &self.lifecycle {
             return lifecycle.deletions.delete(&lifecycle.ports.place(name)?, deadline()).await;
         }
-        let had_branches = self.drop_branches(name, Trunk::Exists).await?;
+        // Imported branches can exist without their session. Others mean that it exists, or that another call is deleting it.
+        let is_absent = self.group.get(name).await?.is_none();
+        let had_imports =
+            is_absent && branches::stored(&self.group.stored(), name).iter().any(|(_, branch)| branch.parent.is_none());
+        self.drop_branches(name, Trunk::Exists).await?;
         let existed = self.sessions.drop_session(name).await?;
         // A client may have made another branch in the meantime.
-        Ok(self.drop_branches(name, Trunk::HasEnded).await? || had_branches || existed)
+        self.drop_branches(name, Trunk::HasEnded).await?;
+        Ok(existed || had_imports)
     }
 
-    /// Deletes the branches of a session, and their own branches, in the cluster. Returns whether there were any.
-    async fn drop_branches(&self, name: &SessionName, trunk: Trunk) -> Result<bool> {
+    /// Deletes the branches of a session, and their own branches, in the cluster.
+    async fn drop_branches(&self, name: &SessionName, trunk: Trunk) -> Result<()> {
         self.group.consensus().barrier().await?;
         let mut all = vec![name.clone()];
         let mut searched = 0;
@@ -161,7 +166,7 @@ impl Removals {
         for branch in all[1..].iter().rev() {
             self.sessions.drop_session(branch).await?;
         }
-        Ok(all.len() > 1)
+        Ok(())
     }
 
     /// Deletes or empties a branch whose content its session or another branch has. Returns whether it existed.
@@ -298,7 +303,7 @@ impl SessionExpiry for Removals {
         if owns_namespace {
             self.namespaces.remove(namespace.tenant, namespace.id).await
         } else {
-            self.drop_branches(name, Trunk::HasEnded).await.map(drop)
+            self.drop_branches(name, Trunk::HasEnded).await
         }
     }
 }

@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import os
 import statistics
-import subprocess
 import time
 from contextlib import closing
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from bench_speed import first_token, ms, pairwise, ratio
 from black_hole import Way
 from harness import BLOCK, Engine, Server, connector, free_port, wait_until
+from testbed import SlowDisk
 
 if TYPE_CHECKING:
     from bench import Bench
@@ -159,12 +157,9 @@ def holds(bench: Bench) -> dict:
 
 
 def _slow_server(bench: Bench) -> Server:
-    shim = bench.folder / "throttle.so"
-    source = Path(__file__).with_name("throttle.c")
-    subprocess.run([os.environ.get("CC", "cc"), "-shared", "-fPIC", "-O1", "-o", shim, source], check=True)
+    disk = SlowDisk(bench.folder, SLOW_BYTES_PER_S)
     folder = bench.folder / f"slow-{time.monotonic_ns()}"
-    environment = {"KVKEEP_NO_IO_URING": "true", "THROTTLE_BYTES_PER_S": str(SLOW_BYTES_PER_S)}
-    return Server(folder, dram="2GiB", nvme="4GiB", preload=str(shim), **environment).start()
+    return Server(folder, dram="2GiB", nvme="4GiB", **disk.environment).start()
 
 
 def _count(metrics: dict, name: str) -> int:

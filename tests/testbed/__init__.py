@@ -4,12 +4,14 @@ from .build import ROOT, install, program
 from .kvkeepd import Kvkeepd, sizes
 from .process import Process, StartError, clean_environment, free_port, own_host
 from .seeds import seed_or, seeds
+from .slow_disk import SlowDisk
 from .waiting import eventually
 
 __all__ = [
     "ROOT",
     "Kvkeepd",
     "Process",
+    "SlowDisk",
     "StartError",
     "clean_environment",
     "eventually",

@@ -1,37 +1,69 @@
-/* Limits the direct I/O of one process to THROTTLE_BYTES_PER_S. It is loaded with LD_PRELOAD, and affects plain system calls only
- * (KVKEEP_NO_IO_URING).
+/* Limits the direct I/O of one process, which for kvkeepd is that of its NVMe tier. slow_disk.py loads it with LD_PRELOAD, and
+ * shares `struct control` with it through the file $SLOW_DISK. It affects plain system calls only (KVKEEP_NO_IO_URING).
  */
 #define _GNU_SOURCE
 #include <fcntl.h>
 #include <pthread.h>
 #include <stdint.h>
 #include <stdlib.h>
+#include <sys/mman.h>
 #include <sys/syscall.h>
 #include <sys/uio.h>
 #include <time.h>
 #include <unistd.h>
 
-static pthread_mutex_t lock = PTHREAD_MUTEX_INITIALIZER;
-static int64_t free_at;
+/* A waiting call notices a change of the speed within this time. */
+#define LONGEST_SLEEP_SECONDS 0.02
 
-static int64_t now(void) {
-  struct timespec t;
-  clock_gettime(CLOCK_MONOTONIC, &t);
-  return t.tv_sec * 1000000000LL + t.tv_nsec;
+static struct control {
+  _Atomic double bytes_per_second;
+  _Atomic int64_t waiting_calls;
+  _Atomic int64_t moved_bytes;
+} *control;
+
+/* One queue for both directions, as on a device. A call may proceed when `served` has reached its place in `queued`. */
+static pthread_mutex_t lock = PTHREAD_MUTEX_INITIALIZER;
+static double queued, served, served_at;
+
+__attribute__((constructor)) static void attach(void) {
+  int file = open(getenv("SLOW_DISK"), O_RDWR);
+  control = mmap(NULL, sizeof *control, PROT_READ | PROT_WRITE, MAP_SHARED, file, 0);
+  if (control == MAP_FAILED) abort();
+  close(file);
+  /* A killed predecessor may have left its calls there. */
+  control->waiting_calls = 0;
 }
 
-/* Returns when the disk has had time for so many bytes more. One queue for both directions, as on a device. */
+/* Credits the time that has passed, and returns the speed. An idle disk saves nothing up. */
+static double advance(void) {
+  struct timespec t;
+  clock_gettime(CLOCK_MONOTONIC, &t);
+  double now = t.tv_sec + t.tv_nsec / 1e9;
+  double speed = control->bytes_per_second;
+  if (now > served_at) served += (now - served_at) * speed;
+  if (served > queued) served = queued;
+  served_at = now;
+  return speed;
+}
+
+/* Returns when the disk has had time for so many more bytes. */
 static void turn(int fd, size_t bytes) {
-  static int64_t rate;
-  if (!(fcntl(fd, F_GETFL) & O_DIRECT)) return;
+  int flags = fcntl(fd, F_GETFL);
+  if (flags < 0 || !(flags & O_DIRECT)) return;
+  control->waiting_calls++;
   pthread_mutex_lock(&lock);
-  if (!rate) rate = atoll(getenv("THROTTLE_BYTES_PER_S"));
-  int64_t at = now();
-  if (free_at > at) at = free_at;
-  free_at = at + (int64_t)(bytes * 1e9 / rate);
-  struct timespec until = {free_at / 1000000000LL, free_at % 1000000000LL};
+  double speed = advance();
+  double place = queued += bytes;
+  while (served < place) {
+    double seconds = (place - served) / speed;
+    pthread_mutex_unlock(&lock);
+    usleep((seconds < LONGEST_SLEEP_SECONDS ? seconds : LONGEST_SLEEP_SECONDS) * 1e6);
+    pthread_mutex_lock(&lock);
+    speed = advance();
+  }
   pthread_mutex_unlock(&lock);
-  while (clock_nanosleep(CLOCK_MONOTONIC, TIMER_ABSTIME, &until, NULL)) {}
+  control->moved_bytes += bytes;
+  control->waiting_calls--;
 }
 
 static size_t length(const struct iovec *parts, int count) {

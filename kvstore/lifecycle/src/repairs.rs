@@ -357,7 +357,7 @@ impl Repair<'_> {
 
     async fn compare(self, copy: Option<&SessionCopy>, descends: bool) -> Result<Comparison> {
         let Self { ports, place, session, .. } = self;
-        let _turn = self.builder.turn().await;
+        let _turn = self.builder.turn(place).await;
         let found = match copy {
             Some(copy) => Comparison::of(ports, &place.namespace, session, copy, descends).await?,
             None => Comparison::without_copy(ports, &place.namespace, session).await?,
@@ -398,7 +398,7 @@ impl Repair<'_> {
             return self.take_copy(copy, Session::clone(session), LostEnd { later_state: true, ..lost }).await;
         }
         damage::check_replaceable(ports)?;
-        let _turn = builder.turn().await;
+        let _turn = builder.turn(place).await;
         let blocks = salvage.blocks(found).await?;
         let is_durable = session.durability == Durability::Durable;
         let lost = self.allow_loss(found, blocks, tokens)?;

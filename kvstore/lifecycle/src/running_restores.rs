@@ -12,14 +12,15 @@ use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, Shared};
 use kvkeep_archive::{CopyId, Runtime, stopping};
 use kvkeep_core::session::{SessionId, SessionName};
-use kvkeep_core::{Error, ErrorKind, Result};
+use kvkeep_core::{Error, ErrorKind, Result, TenantId};
+use kvkeep_turns::FairQueue;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use crate::ports::Ports;
 
 /// Maximum number of restores, repairs and comparisons that run or wait for their turn.
-const MAX_RESTORES: usize = 1024;
+const MAX_RESTORES: u64 = 1024;
 
 /// What a caller wants for a session. Each includes those before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -104,14 +105,23 @@ impl RunningRestore {
 }
 
 /// The restores, repairs and comparisons that are in progress on this node.
-#[derive(Clone, Default)]
-pub(crate) struct RunningRestores(Arc<Mutex<BTreeMap<RestoreKey, RunningRestore>>>);
+#[derive(Clone)]
+pub(crate) struct RunningRestores {
+    running: Arc<Mutex<BTreeMap<RestoreKey, RunningRestore>>>,
+    places: Arc<FairQueue>,
+}
+
+impl Default for RunningRestores {
+    fn default() -> Self {
+        Self { running: Arc::default(), places: FairQueue::keeping_room(MAX_RESTORES) }
+    }
+}
 
 type RestoreKey = (SessionName, CopyId, Goal);
 
 impl RunningRestores {
     pub fn count(&self) -> u64 {
-        self.0.lock().len() as u64
+        self.running.lock().len() as u64
     }
 
     /// Joins the running work for a session, a copy and a goal, or starts `work`.
@@ -122,14 +132,15 @@ impl RunningRestores {
         work: impl FnOnce(Arc<RestoreState>) -> BoxFuture<'static, Result<()>>,
     ) -> Result<RunningRestore> {
         let total_blocks = ports.archive.inventory().copy(key.1).map_or(0, |copy| copy.blocks());
-        let mut running = self.0.lock();
+        let tenant = ports.place(&key.0).map_or(TenantId(0), |place| place.namespace.tenant);
+        let mut running = self.running.lock();
         if let Some(restore) = running.get(&key) {
             return Ok(restore.clone());
         }
-        if running.len() >= MAX_RESTORES {
+        let Some(place) = self.places.try_take(tenant, 1) else {
             let message = "too many sessions are being restored from the archive; try again";
             return Err(Error::new(ErrorKind::Throttled, message).with("max_restores", MAX_RESTORES));
-        }
+        };
         let (done, result) = oneshot::channel();
         let state = Arc::default();
         let runtime = ports.runtime().clone();
@@ -138,7 +149,8 @@ impl RunningRestores {
         let restore = RunningRestore { total_blocks, is_optional: false, runtime, state, result: result.shared() };
         running.insert(key.clone(), restore.clone());
         ports.host.spawn(Box::pin(work.map(move |result| {
-            all.0.lock().remove(&key);
+            all.running.lock().remove(&key);
+            drop(place);
             drop(done.send(result));
         })));
         Ok(restore)

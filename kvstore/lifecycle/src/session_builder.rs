@@ -17,14 +17,14 @@ use kvkeep_core::catalogue::NamespaceRecord;
 use kvkeep_core::session::text::AppendedTokens;
 use kvkeep_core::session::{Declared, Session, SessionCommand, SessionCut, SessionId, SessionName};
 use kvkeep_core::{Durability, Error, ErrorKind, Result};
-use tokio::sync::{Semaphore, SemaphorePermit};
+use kvkeep_turns::{FairQueue, Turn};
 
 use crate::departures::{Departures, WantedSpace};
 use crate::ports::{Ports, SessionPlace};
 use crate::token_spans::TokenReader;
 
 /// Maximum number of restores that load blocks at the same time.
-const MAX_LOADING: usize = 8;
+const MAX_LOADING: u64 = 8;
 /// The internal session of a restore is deleted after this time without an append, in milliseconds.
 const UNFINISHED_TTL_MS: u64 = 600_000;
 /// The deadline for making space for a session.
@@ -40,7 +40,7 @@ pub(crate) struct SessionBuilder {
     departures: Arc<Departures>,
     /// A number that changes with every start of the node.
     epoch: u64,
-    turns: Semaphore,
+    turns: Arc<FairQueue>,
 }
 
 impl SessionBuilder {
@@ -49,7 +49,7 @@ impl SessionBuilder {
             ports: ports.clone(),
             departures: Arc::clone(departures),
             epoch: ports.new_uid(),
-            turns: Semaphore::new(MAX_LOADING),
+            turns: FairQueue::without_room(MAX_LOADING),
         })
     }
 
@@ -84,8 +84,8 @@ impl SessionBuilder {
     }
 
     /// Waits for a turn to load blocks.
-    pub async fn turn(&self) -> Option<SemaphorePermit<'_>> {
-        self.turns.acquire().await.ok()
+    pub async fn turn(&self, place: &SessionPlace) -> Turn {
+        self.turns.take(place.namespace.tenant, 1).await
     }
 
     /// Lets idle sessions make way for a copy, or refuses it if it is larger than the NVMe tier. With its blocks, it also takes a turn.
@@ -94,8 +94,8 @@ impl SessionBuilder {
         place: &SessionPlace,
         copy: &SessionCopy,
         with_blocks: bool,
-    ) -> Result<Option<SemaphorePermit<'_>>> {
-        let turn = if with_blocks && copy.blocks() > 0 { self.turn().await } else { None };
+    ) -> Result<Option<Turn>> {
+        let turn = if with_blocks && copy.blocks() > 0 { Some(self.turn(place).await) } else { None };
         let Some(space) = self.ports.blocks.space() else { return Ok(turn) };
         let links = if with_blocks && copy.session.durability == Durability::Durable { &copy.links[..] } else { &[] };
         // The last blocks of an object can belong to an earlier state.

@@ -13,11 +13,11 @@ use kvkeep_store::clock::Clock;
 use kvkeep_store::clock_record::ClockRecord;
 use kvkeep_store::namespaces::Views;
 use kvkeep_store::recovery::{self, Background};
-use tokio::sync::Semaphore;
 
 use crate::api::idle_sessions::IdleSessions;
+use crate::api::list_turns::ListTurns;
 use crate::api::members::MembersApi;
-use crate::api::{Api, ArchiveApi, CatalogueApi, InspectApi, MAX_LISTS, NodesApi, SessionApi};
+use crate::api::{Api, ArchiveApi, CatalogueApi, InspectApi, NodesApi, SessionApi};
 use crate::archive::{ArchiveTier, Removals};
 use crate::catalogue::consensus::{Consensus, Peers};
 use crate::catalogue::keys::NodeKeys;
@@ -145,7 +145,7 @@ impl Node {
         let loads = archive.as_ref().map(|archive| &archive.loads);
         let reads = Arc::new(ReadPath::new(&config, &blocks, remote, &sessions.replicas, loads, counters));
         let idle = Arc::new(IdleSessions::new(&config, archive.as_ref(), &sessions, &blocks));
-        let list_turns = Arc::new(Semaphore::new(MAX_LISTS));
+        let list_turns = ListTurns::default();
         let inspect_api = Arc::new(InspectApi {
             config: Arc::clone(&config),
             blocks: Arc::clone(&blocks),
@@ -156,7 +156,7 @@ impl Node {
             sessions: Arc::clone(&sessions),
             archive: archive.clone(),
             idle: Arc::clone(&idle),
-            list_turns: Arc::clone(&list_turns),
+            list_turns: list_turns.clone(),
             epoch: rand::random(),
             fsck_runs: Default::default(),
         });
@@ -173,7 +173,7 @@ impl Node {
                 idle: Arc::clone(&idle),
                 removals: Arc::clone(&removals),
                 reads: Arc::clone(&reads),
-                list_turns: Arc::clone(&list_turns),
+                list_turns,
             },
             catalogue_api: CatalogueApi {
                 config: Arc::clone(&config),
@@ -188,7 +188,7 @@ impl Node {
                 config: Arc::clone(&config),
                 sessions: Arc::clone(&sessions),
                 archive: archive.clone(),
-                list_turns: Arc::clone(&list_turns),
+                walk_turns: Default::default(),
             },
             nodes_api: NodesApi {
                 catalogue: Arc::clone(&catalogue),

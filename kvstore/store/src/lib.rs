@@ -75,6 +75,7 @@ mod quota_enforcement;
 mod quotas;
 mod rates;
 pub mod read_coalescing;
+mod read_turns;
 pub mod recovery;
 pub mod removal;
 pub mod reservations;

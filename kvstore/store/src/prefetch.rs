@@ -3,21 +3,21 @@
 use std::sync::Arc;
 
 use kvkeep_core::Digest;
-use tokio::sync::Semaphore;
+use kvkeep_turns::FairQueue;
 
 use super::promotion::Promoter;
 use super::storage::Storage;
 use super::{Caller, SLICE_KEYS};
 
 /// Most prefetch reads that run at the same time.
-const MAX_PREFETCH_READS: usize = 16;
+const MAX_PREFETCH_READS: u64 = 16;
 
 /// Limits how many prefetched parts wait, and how many are read at a time.
 pub struct Prefetcher {
     storage: Arc<Storage>,
     promoter: Arc<Promoter>,
-    queue: Arc<Semaphore>,
-    turns: Semaphore,
+    queue: Arc<FairQueue>,
+    turns: Arc<FairQueue>,
 }
 
 impl Prefetcher {
@@ -25,8 +25,8 @@ impl Prefetcher {
         Arc::new(Self {
             storage: Arc::clone(storage),
             promoter: Arc::clone(promoter),
-            queue: Arc::new(Semaphore::new(max_queue as usize)),
-            turns: Semaphore::new(MAX_PREFETCH_READS),
+            queue: FairQueue::keeping_room(max_queue.into()),
+            turns: FairQueue::without_room(MAX_PREFETCH_READS),
         })
     }
 
@@ -41,7 +41,7 @@ impl Prefetcher {
                     already += 1;
                     continue;
                 }
-                let Ok(place) = Arc::clone(&self.queue).try_acquire_owned() else {
+                let Some(place) = self.queue.try_take(caller.tenant, 1) else {
                     refused += 1;
                     self.storage.counters.prefetch_refused.one();
                     continue;
@@ -49,7 +49,7 @@ impl Prefetcher {
                 started += 1;
                 let prefetcher = Arc::clone(self);
                 tokio::spawn(async move {
-                    let Ok(_turn) = prefetcher.turns.acquire().await else { return };
+                    let _turn = prefetcher.turns.take(caller.tenant, 1).await;
                     prefetcher.promoter.read_up(caller, &located, None).await;
                     drop(place);
                 });

@@ -7,23 +7,32 @@ use kvkeep_core::{HistoryEvent, Key, MissReason, PartStatus, Tier};
 use kvkeep_tiers::nvme::padded;
 
 use super::Caller;
+use super::config::StoreConfig;
 use super::dram_eviction::DramEvictor;
 use super::read_coalescing::{CoalescedReads, ReadOutcome};
+use super::read_turns::ReadTurns;
 use super::storage::Storage;
 
 /// Loads parts from NVMe into DRAM.
 pub struct Promoter {
     storage: Arc<Storage>,
     evictor: Arc<DramEvictor>,
+    /// Reads that bypass DRAM take these turns too.
+    pub turns: ReadTurns,
     reads: CoalescedReads,
     /// The running reads from other nodes into DRAM.
     pub(super) remote_reads: CoalescedReads,
 }
 
 impl Promoter {
-    pub(super) fn new(storage: &Arc<Storage>, evictor: &Arc<DramEvictor>) -> Arc<Self> {
-        let (reads, remote_reads) = Default::default();
-        Arc::new(Self { storage: Arc::clone(storage), evictor: Arc::clone(evictor), reads, remote_reads })
+    pub(super) fn new(storage: &Arc<Storage>, evictor: &Arc<DramEvictor>, config: &StoreConfig) -> Arc<Self> {
+        Arc::new(Self {
+            storage: Arc::clone(storage),
+            evictor: Arc::clone(evictor),
+            turns: ReadTurns::new(config),
+            reads: CoalescedReads::default(),
+            remote_reads: CoalescedReads::default(),
+        })
     }
 
     /// The number of reads into DRAM that wait for their bytes.
@@ -36,10 +45,18 @@ impl Promoter {
         if found.place.is_none() {
             return ReadOutcome::Again;
         }
+        let turn = self.turns.for_promotion(caller.tenant, found.len).await;
+        // Another caller may have loaded the part meanwhile.
+        if self.storage.locate(&found.id).is_none_or(|now| now.slot.is_some() && now.slot != found.slot) {
+            return ReadOutcome::Again;
+        }
         let promoter = Arc::clone(self);
         let found = *found;
         let key = key.cloned();
-        let promote = move || async move { promoter.promote(caller, &found, key).await };
+        let promote = move || async move {
+            let _turn = turn;
+            promoter.promote(caller, &found, key).await
+        };
         self.reads.join(found.id, found.version, promote).await
     }
 

@@ -1,6 +1,6 @@
 //! Reads small parts from NVMe in batches, past DRAM. One by one, their bookkeeping would cost more than their bytes.
 
-use kvkeep_core::{Handle, PartMeta};
+use kvkeep_core::{Handle, PartMeta, TenantId};
 use kvkeep_tiers::nvme::{MAX_SMALL_PART_BYTES, RecordBatch};
 
 use super::BlockStore;
@@ -22,6 +22,7 @@ pub fn batch_len(sizes: &[u32]) -> Option<usize> {
 /// it has used them. [`BlockStore::fetch`] must read the others.
 pub async fn read_batch(
     store: &BlockStore,
+    tenant: TenantId,
     handle: Handle,
     reads: &[PartRead],
     mut deliver: impl FnMut(usize, &PartMeta, &[u8]) -> bool,
@@ -40,6 +41,7 @@ pub async fn read_batch(
     if found.is_empty() {
         return;
     }
+    let _turn = store.promoter.turns.for_batch(tenant, found.len()).await;
     let mut parts = 0;
     let mut bytes = 0;
     let expect = |n: usize| expected(&found[n].1, reads[found[n].0].key.clone());

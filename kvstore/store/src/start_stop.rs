@@ -86,7 +86,7 @@ impl BlockStore {
             &config.dram,
         );
         let promises = Promises::new(&storage, &clock, &unsaved, &claims, &remover, &nvme_writer.refused);
-        let promoter = Promoter::new(&storage, &dram_evictor);
+        let promoter = Promoter::new(&storage, &dram_evictor, &config);
         let prefetcher = Prefetcher::new(&storage, &promoter, limits.max_prefetch_queue);
         let warm_set = WarmSet::new(&storage, &views, &promoter, &config);
         let leases = Leases::new(&storage, &clock, &mapped, &dram_evictor);

@@ -34,7 +34,16 @@ pub(crate) struct ArchiveApi {
     pub config: Arc<Config>,
     pub sessions: Arc<Sessions>,
     pub archive: Option<Arc<ArchiveTier>>,
-    pub list_turns: Arc<Semaphore>,
+    pub walk_turns: WalkTurns,
+}
+
+/// Limits the walks over the inventory, each of which needs a thread and megabytes. Only administrators take these turns.
+pub(crate) struct WalkTurns(Semaphore);
+
+impl Default for WalkTurns {
+    fn default() -> Self {
+        Self(Semaphore::new(4))
+    }
 }
 
 impl ArchiveApi {
@@ -54,7 +63,7 @@ impl ArchiveApi {
         walk: impl FnOnce(&SessionGroup, &ArchiveTier) -> T + Send + 'static,
     ) -> Result<T> {
         let (group, tier) = (self.sessions.group.clone(), Arc::clone(self.archive()?));
-        let _turn = self.list_turns.acquire().await;
+        let _turn = self.walk_turns.0.acquire().await;
         tokio::task::spawn_blocking(move || walk(&group, &tier)).await.map_err(|_| cut_short())
     }
 

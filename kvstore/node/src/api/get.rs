@@ -314,8 +314,8 @@ impl PartSender {
         }
         let plan = get.plan(&api.reads);
         let budget = get.budget(api);
+        let transfer = Some(api.clients.admission.begin_get(get.call.caller.tenant, plan.all_in_dram));
         let source = Arc::new(Source { api: Arc::clone(api), budget, get, plan });
-        let transfer = Some(api.clients.admission.begin(source.get.call.caller.tenant));
         Self { source, next: 0, rest: None, transfer, ahead: None, client_wait: Duration::ZERO, moved: 0 }
     }
 

@@ -18,10 +18,10 @@ use kvkeep_store::config::NvmeSection;
 use kvkeep_store::{BlockStore, SLICE_KEYS, TierUsage};
 use kvkeep_tiers::nvme::NvmeUsage;
 use kvkeep_wire::convert;
-use tokio::sync::Semaphore;
 
 use super::fsck_runs::FsckRuns;
 use super::idle_sessions::IdleSessions;
+use super::list_turns::ListTurns;
 use super::{ApiCall, page_size, unknown_page};
 use crate::archive::ArchiveTier;
 use crate::catalogue::Registry;
@@ -65,7 +65,7 @@ pub(crate) struct InspectApi {
     pub sessions: Arc<Sessions>,
     pub archive: Option<Arc<ArchiveTier>>,
     pub idle: Arc<IdleSessions>,
-    pub list_turns: Arc<Semaphore>,
+    pub list_turns: ListTurns,
     /// A number that changes with every start.
     pub epoch: u64,
     pub fsck_runs: FsckRuns,
@@ -288,8 +288,8 @@ impl InspectApi {
     pub async fn list(&self, call: &ApiCall, request: v1::ListRequest) -> Result<v1::ListReply> {
         let handle = convert::handle_from_proto(request.handle)?;
         self.blocks.namespace_of(call.caller, handle)?;
-        let _turn = self.list_turns.acquire().await;
         let page = page_size(request.page_size, DEFAULT_PAGE, MAX_PAGE);
+        let _turn = self.list_turns.take(call.caller.tenant, page, MAX_PAGE).await;
         let mut cursor = self.cursor_of_page(&request.page_token)?;
         let mut blocks = Vec::new();
         let mut looked = 0;

@@ -17,6 +17,7 @@ mod append;
 mod archive;
 mod archive_checks;
 pub mod call_meter;
+pub(crate) mod deadline;
 mod fsck;
 mod fsck_runs;
 mod gauges;
@@ -25,6 +26,7 @@ pub mod hello;
 pub(crate) mod idle_sessions;
 mod inspect;
 mod keys;
+pub(crate) mod list_turns;
 mod load_meter;
 pub mod lookup;
 pub mod members;
@@ -71,9 +73,6 @@ pub(crate) use inspect::InspectApi;
 pub(crate) use namespaces::CatalogueApi;
 pub(crate) use nodes::NodesApi;
 pub(crate) use sessions::SessionApi;
-
-/// Maximum number of long lists that are made at the same time. Requests for them take turns, because each needs megabytes.
-pub(crate) const MAX_LISTS: usize = 8;
 
 /// Caller and context of a request.
 #[derive(Clone)]

@@ -36,10 +36,13 @@ impl SessionApi {
             .idle
             .with_session(call, &name, (Intent::Read, Needed::Blocks), || self.sessions.session(caller, &name))
             .await?;
-        if let Some(tier) = &self.archive {
-            tier.find_blocks(&name, &session).await;
-        }
-        self.sessions.implicit.note_use(&name, &session).await;
+        let preparing = async {
+            if let Some(tier) = &self.archive {
+                tier.find_blocks(&name, &session).await;
+            }
+            self.sessions.implicit.note_use(&name, &session).await;
+        };
+        let is_prepared = tokio::time::timeout_at(call.deadline, preparing).await.is_ok();
         if session.priority != 0 {
             self.sessions.hints.apply_priority(&name, &session, 0).await;
         }
@@ -65,7 +68,7 @@ impl SessionApi {
             statuses: false,
         };
         let wanted = WantedSession { layout: &namespace.layout, session: &session, lookup: &lookup };
-        let is_late = self.reads.restore(call.read(), wanted).await?;
+        let is_late = self.reads.restore(call.read(), wanted).await? || !is_prepared;
         // A session can have a million blocks, so the lookup needs a thread that can block.
         let looking = tokio::task::spawn_blocking(move || {
             let found = blocks.lookup(caller, &info, &lookup)?;

@@ -16,9 +16,9 @@ use kvkeep_proto::v1;
 use kvkeep_store::{BlockStore, Caller, SLICE_KEYS};
 use kvkeep_wire::convert;
 use kvkeep_wire::sessions::revision_from_proto;
-use tokio::sync::Semaphore;
 
 use super::idle_sessions::{IdleSessions, ListCursor, SessionPageToken, properties_to_proto};
+use super::list_turns::ListTurns;
 use super::{ApiCall, finish, page_size};
 use crate::archive::{ArchiveTier, Removals};
 use crate::catalogue::namespaces::Namespaces;
@@ -37,6 +37,8 @@ const DEFAULT_PAGE: u32 = 100;
 const MAX_MANIFEST: u32 = 4096;
 /// Blocks of a manifest if the client names no number.
 const DEFAULT_MANIFEST: u32 = 1024;
+/// Maximum number of token ids in one reply.
+const MAX_TOKENS: u32 = 1 << 18;
 
 /// Checks the name of a session, and the handle in it.
 pub(super) fn named(name: Option<v1::SessionName>) -> Result<(Handle, SessionName)> {
@@ -57,7 +59,7 @@ pub(crate) struct SessionApi {
     pub idle: Arc<IdleSessions>,
     pub removals: Arc<Removals>,
     pub reads: Arc<ReadPath>,
-    pub list_turns: Arc<Semaphore>,
+    pub list_turns: ListTurns,
 }
 
 impl SessionApi {
@@ -185,8 +187,8 @@ impl SessionApi {
         let mut with_idle: Vec<_> = namespaces.iter().filter(|namespace| is_shared(namespace)).collect();
         let (sessions, cursor) = match cursor {
             ListCursor::Active(after) => {
-                let (_turn, ids) =
-                    (self.list_turns.acquire().await, namespaces.iter().map(|n| n.id).collect::<Vec<_>>());
+                let _turn = self.list_turns.take(call.caller.tenant, filter.most, MAX_PAGE).await;
+                let ids: Vec<_> = namespaces.iter().map(|n| n.id).collect();
                 filter.after = after;
                 let (sessions, more_after) = self.sessions.group.list(&ids, &filter).await?;
                 let continues_in_archive = more_after.is_none() && has_idle()?;
@@ -223,7 +225,8 @@ impl SessionApi {
             let late = |_| Error::new(ErrorKind::Unavailable, message);
             tokio::time::timeout_at(call.deadline, fetching).await.map_err(late)?;
         }
-        let _turn = self.list_turns.acquire().await;
+        let count = count.min(session.blocks().saturating_sub(request.first_block) as usize);
+        let _turn = self.list_turns.take(call.caller.tenant, count, MAX_MANIFEST).await;
         let handle = session.handle(namespace.id);
         let digests = session.manifest.from(request.first_block).take(count);
         let digests: Vec<_> = digests.map(|digest| (digest, handle)).collect();
@@ -267,8 +270,10 @@ impl SessionApi {
         first: u64,
         count: u32,
     ) -> Result<v1::TokensReply> {
-        let _turn = self.list_turns.acquire().await;
-        self.sessions.tokens.session_tokens(call.caller, session, first, count.into()).await
+        let count = page_size(count, MAX_TOKENS, MAX_TOKENS);
+        let in_reply = count.min(session.tokens.saturating_sub(first) as usize);
+        let _turn = self.list_turns.take(call.caller.tenant, in_reply, MAX_TOKENS).await;
+        self.sessions.tokens.session_tokens(call.caller, session, first, count as u64).await
     }
 
     /// Creates a session that begins with the blocks of another one.

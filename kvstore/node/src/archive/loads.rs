@@ -21,14 +21,15 @@ use kvkeep_store::get::{Fetched, PartRead};
 use kvkeep_store::lookup::{Lookup, LookupResult};
 use kvkeep_store::transfer::TransferReason;
 use kvkeep_store::{BlockStore, Caller, SLICE_KEYS};
+use kvkeep_turns::FairQueue;
 use parking_lot::Mutex;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 
 use super::part_search::likeliest;
 use crate::tasks::cut_short;
 
 /// Maximum number of loads that run or wait for their turn.
-const MAX_LOADS: usize = 1024;
+const MAX_LOADS: u64 = 1024;
 /// After a read has failed or stalled, lookups and gets ignore the archive for this long.
 const PAUSE: Duration = Duration::from_secs(5);
 /// A larger part is decoded outside of the threads of the runtime.
@@ -77,7 +78,9 @@ pub(crate) struct Loads {
     pub(super) archive: Arc<Archive>,
     blocks: Arc<BlockStore>,
     running: Mutex<HashMap<(ObjectName, Handle), Load>>,
-    turns: Semaphore,
+    /// One for each load in `running`.
+    places: Arc<FairQueue>,
+    turns: Arc<FairQueue>,
     paused_until: Mutex<Option<Instant>>,
     measured: Mutex<Option<(ReadSpeed, Instant)>>,
 }
@@ -115,7 +118,8 @@ impl Loads {
             archive: Arc::clone(archive),
             blocks: Arc::clone(blocks),
             running: Mutex::default(),
-            turns: Semaphore::new(archive.config.max_reads as usize),
+            places: FairQueue::keeping_room(MAX_LOADS),
+            turns: FairQueue::without_room(archive.config.max_reads.into()),
             paused_until: Mutex::default(),
             measured: Mutex::default(),
         })
@@ -334,16 +338,16 @@ impl Loads {
         if let Some(load) = running.get(&key) {
             return load.clone();
         }
-        if running.len() >= MAX_LOADS {
+        let Some(place) = self.places.try_take(tenant, 1) else {
             let message = "too many objects are being loaded from the archive; try again";
             return watch::channel(failed(Error::new(ErrorKind::Throttled, message).with("max_loads", MAX_LOADS))).1;
-        }
+        };
         let (state, load) = watch::channel(LoadState::default());
         running.insert(key, load.clone());
         let (loads, object) = (Arc::clone(self), Arc::clone(object));
         self.blocks.spawn(async move {
             let loading = async {
-                let _turn = loads.turns.acquire().await;
+                let _turn = loads.turns.take(tenant, 1).await;
                 let read = || loads.store_object(&object, tenant, handle, why, &state);
                 match read().await {
                     // The damage may have happened on the way.
@@ -358,6 +362,7 @@ impl Loads {
                 _ => {}
             }
             loads.running.lock().remove(&key);
+            drop(place);
             state.send_modify(|state| state.result = Some(result));
         });
         load

@@ -6,7 +6,10 @@
 //!        └─ refused: the engine computes the prompt at once, and looks up later prompts after `retry_after`
 //! put ───── as a lookup, unless it is durable or must be kept
 //! ```
-//! All other calls pass. A tenant counts with at most 3/4 of the limit, so one tenant alone cannot keep the others out.
+//! All other calls pass.
+//!
+//! A tenant is refused if its own transfers reach the limit. If only those of all tenants together do, it is refused once it has an equal
+//! share of the limit. A get that waits for a slower tier needs no processor meanwhile, so it counts only for its own tenant.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -17,13 +20,15 @@ use parking_lot::Mutex;
 
 /// If the limit is reached, this is a burst for this time, and an overload after it.
 const MAX_BURST: Duration = Duration::from_millis(100);
+/// A frame that has not arrived within this time is no longer a transfer. That is less than a burst, so stalled clients cause no overload.
+const MAX_FRAME_WAIT: Duration = Duration::from_millis(50);
 /// An overload ends when no call was refused for this time. Until then, the node serves no burst.
 const CALM: Duration = Duration::from_secs(1);
 /// Shortest time after which a refused client can return.
 const MIN_RETRY: Duration = Duration::from_millis(50);
 /// Longest time after which a refused client can return.
 const MAX_RETRY: Duration = Duration::from_secs(10);
-/// Time between the returns of two refused clients. So at most 200 return per second, until they would have to wait for `MAX_RETRY`.
+/// Time between the returns of two refused clients of a tenant. So at most 200 return per second, until they would have to wait for `MAX_RETRY`.
 const RETURN_EVERY: Duration = Duration::from_millis(5);
 
 /// Decides whether new work is admitted.
@@ -42,6 +47,8 @@ struct TransferCount {
     full_since: Option<Instant>,
     /// When a call was last refused because of them.
     refused_at: Option<Instant>,
+    /// When the tenant's client that was refused last can return.
+    last_return: Option<Instant>,
 }
 
 impl TransferCount {
@@ -58,21 +65,38 @@ impl TransferCount {
 
 #[derive(Debug, Default)]
 struct TransferLoad {
-    /// Each tenant counts with at most its share of the limit.
+    /// The transfers that compete for the processors.
     all: TransferCount,
     /// Tenants that have had transfers in the last time.
     tenants: HashMap<TenantId, TransferCount>,
-    /// When the client that was refused last can return.
-    last_return: Option<Instant>,
 }
 
 /// A get or put that moves blocks now. It ends when this value is dropped.
 #[derive(Debug)]
-pub struct RunningTransfer(Arc<Admission>, TenantId);
+pub struct RunningTransfer {
+    admission: Arc<Admission>,
+    tenant: TenantId,
+    counts_for_all: bool,
+}
 
 impl Drop for RunningTransfer {
     fn drop(&mut self) {
-        self.0.change(self.1, |transfers| transfers - 1, Instant::now());
+        self.count(|transfers| transfers - 1, Instant::now());
+    }
+}
+
+impl RunningTransfer {
+    fn count(&self, change: impl Fn(u32) -> u32, now: Instant) {
+        let max = self.admission.max_transfers;
+        let TransferLoad { all, tenants } = &mut *self.admission.load.lock();
+        let own = tenants.entry(self.tenant).or_default();
+        own.set(change(own.transfers), max, now);
+        if own.transfers == 0 && own.refused_at.is_none_or(|at| now.duration_since(at) >= CALM) {
+            tenants.remove(&self.tenant);
+        }
+        if self.counts_for_all {
+            all.set(change(all.transfers), max, now);
+        }
     }
 }
 
@@ -89,25 +113,29 @@ impl Admission {
 
     /// Begins a transfer of a tenant.
     pub fn begin(self: &Arc<Self>, tenant: TenantId) -> RunningTransfer {
-        self.begin_at(tenant, Instant::now())
+        self.begin_at(tenant, true, Instant::now())
     }
 
-    fn begin_at(self: &Arc<Self>, tenant: TenantId, now: Instant) -> RunningTransfer {
-        self.change(tenant, |transfers| transfers + 1, now);
-        RunningTransfer(Arc::clone(self), tenant)
+    /// Begins a get of a tenant.
+    pub fn begin_get(self: &Arc<Self>, tenant: TenantId, all_in_dram: bool) -> RunningTransfer {
+        self.begin_at(tenant, all_in_dram, Instant::now())
     }
 
-    fn change(&self, tenant: TenantId, change: impl Fn(u32) -> u32, now: Instant) {
-        let mut load = self.load.lock();
-        let TransferLoad { all, tenants, .. } = &mut *load;
-        let count = tenants.entry(tenant).or_default();
-        let (before, after) = (count.transfers, change(count.transfers));
-        count.set(after, self.max_transfers, now);
-        if after == 0 && count.refused_at.is_none_or(|at| now.duration_since(at) >= CALM) {
-            tenants.remove(&tenant);
+    /// Receives the payload of a frame, which counts as a transfer unless its client stalls.
+    pub async fn receiving<T>(self: &Arc<Self>, tenant: TenantId, payload: impl Future<Output = T>) -> T {
+        let mut payload = std::pin::pin!(payload);
+        let transfer = self.begin(tenant);
+        if let Ok(received) = tokio::time::timeout(MAX_FRAME_WAIT, &mut payload).await {
+            return received;
         }
-        let share = TenantId::max_share(self.max_transfers.into()) as u32;
-        all.set(all.transfers - before.min(share) + after.min(share), self.max_transfers, now);
+        drop(transfer);
+        payload.await
+    }
+
+    fn begin_at(self: &Arc<Self>, tenant: TenantId, counts_for_all: bool, now: Instant) -> RunningTransfer {
+        let transfer = RunningTransfer { admission: Arc::clone(self), tenant, counts_for_all };
+        transfer.count(|transfers| transfers + 1, now);
+        transfer
     }
 
     /// Checks whether the node accepts new work of a tenant.
@@ -119,15 +147,22 @@ impl Admission {
     }
 
     fn check_at(&self, tenant: TenantId, now: Instant) -> Result<()> {
-        let mut load = self.load.lock();
-        let TransferLoad { all, tenants, last_return } = &mut *load;
-        let Some(full) = std::iter::once(all).chain(tenants.get_mut(&tenant)).find(|count| count.is_overloaded(now))
-        else {
+        let TransferLoad { all, tenants } = &mut *self.load.lock();
+        let equal_share = all.is_overloaded(now).then(|| {
+            let busy_tenants = tenants.values().filter(|count| count.transfers > 0).count();
+            self.max_transfers.div_ceil(busy_tenants.max(1) as u32)
+        });
+        let Some(own) = tenants.get_mut(&tenant) else { return Ok(()) };
+        if own.is_overloaded(now) {
+            own.refused_at = Some(now);
+        } else if equal_share.is_some_and(|share| own.transfers >= share) {
+            all.refused_at = Some(now);
+        } else {
             return Ok(());
-        };
-        let next = last_return.map_or(now, |last| last + RETURN_EVERY);
+        }
+        let next = own.last_return.map_or(now, |last| last + RETURN_EVERY);
         let next = next.clamp(now + MIN_RETRY, now + MAX_RETRY);
-        (full.refused_at, *last_return) = (Some(now), Some(next));
+        own.last_return = Some(next);
         let message = "the server is overloaded: continue without the cache, and try again later";
         Err(Error::new(ErrorKind::Throttled, message)
             .with("limits.max_transfers", self.max_transfers)
@@ -146,10 +181,10 @@ mod tests {
     fn a_burst_is_served_and_an_overload_is_refused_until_transfers_end() {
         let (admission, start) = (Admission::new(2), Instant::now());
         let at = |ms: u64| start + Duration::from_millis(ms);
-        let first = admission.begin_at(A, at(0));
+        let first = admission.begin_at(A, true, at(0));
         admission.check_at(A, at(1000)).unwrap();
-        let second = admission.begin_at(A, at(1000));
-        let third = admission.begin_at(A, at(1050));
+        let second = admission.begin_at(A, true, at(1000));
+        let third = admission.begin_at(A, true, at(1050));
         admission.check_at(A, at(1099)).unwrap();
         let refused = admission.check_at(A, at(1100)).unwrap_err();
         assert_eq!((refused.kind(), refused.retry_hint()), (ErrorKind::Throttled, Some(MIN_RETRY)));
@@ -158,20 +193,20 @@ mod tests {
         drop(second);
         admission.check_at(A, at(1200)).unwrap();
         // The overload was a moment ago, so this is no burst.
-        let fourth = admission.begin_at(A, at(1201));
+        let fourth = admission.begin_at(A, true, at(1201));
         admission.check_at(A, at(1202)).unwrap_err();
         admission.check_at(A, at(2202)).unwrap_err();
         drop((first, fourth));
         assert_eq!(admission.transfers(), 0);
         admission.check_at(A, at(2203)).unwrap();
-        let _again = [admission.begin_at(A, at(4000)), admission.begin_at(A, at(4000))];
+        let _again = [admission.begin_at(A, true, at(4000)), admission.begin_at(A, true, at(4000))];
         admission.check_at(A, at(4001)).unwrap();
     }
 
     #[test]
     fn refused_clients_return_one_after_the_other_and_within_the_longest_time() {
         let (admission, now) = (Admission::new(1), Instant::now());
-        let _transfer = admission.begin_at(A, now);
+        let _transfer = admission.begin_at(A, true, now);
         let now = now + MAX_BURST;
         let retries: Vec<_> =
             (0..20_000).map(|_| admission.check_at(A, now).unwrap_err().retry_hint().unwrap()).collect();
@@ -182,14 +217,40 @@ mod tests {
     #[test]
     fn one_tenant_alone_does_not_keep_the_others_out() {
         let (admission, start) = (Admission::new(8), Instant::now());
-        let mut transfers: Vec<_> = (0..20).map(|_| admission.begin_at(A, start)).collect();
+        let mut transfers: Vec<_> = (0..20).map(|_| admission.begin_at(A, true, start)).collect();
         let later = start + MAX_BURST;
-        admission.check_at(A, later).unwrap_err();
+        (0..1000).for_each(|_| drop(admission.check_at(A, later).unwrap_err()));
         admission.check_at(B, later).unwrap();
-        transfers.extend((0..2).map(|_| admission.begin_at(B, later)));
-        admission.check_at(B, later + MAX_BURST).unwrap_err();
-        assert_eq!(admission.transfers(), 22);
+        transfers.extend((0..3).map(|_| admission.begin_at(B, true, later)));
+        admission.check_at(B, later + MAX_BURST).unwrap();
+        transfers.push(admission.begin_at(B, true, later));
+        let refused = admission.check_at(B, later + MAX_BURST).unwrap_err();
+        assert_eq!((refused.retry_hint(), admission.transfers()), (Some(MIN_RETRY), 24));
         drop(transfers);
         assert_eq!((admission.transfers(), admission.load.lock().all.transfers), (0, 0));
+    }
+
+    #[test]
+    fn gets_that_wait_for_the_disk_count_only_for_their_tenant() {
+        let admission = Admission::new(8);
+        let start = Instant::now();
+        let _slow = Vec::from_iter(
+            [A, TenantId(3)].repeat(20).into_iter().map(|tenant| admission.begin_at(tenant, false, start)),
+        );
+        let _fast = Vec::from_iter((0..7).map(|_| admission.begin_at(B, true, start)));
+        admission.check_at(A, start + MAX_BURST).unwrap_err();
+        admission.check_at(B, start + MAX_BURST).unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_frame_that_stalls_is_no_transfer_and_still_arrives() {
+        let admission = Admission::new(1);
+        let stalled = async {
+            assert_eq!(admission.transfers(), 1);
+            tokio::time::sleep(MAX_BURST).await;
+            tokio::task::yield_now().await;
+            admission.check(A)
+        };
+        admission.receiving(A, stalled).await.unwrap();
     }
 }

@@ -1,7 +1,7 @@
 //! Limits for the memory of the arena that gets hold until their clients have received it: one budget for the gets of an
-//! instance, one for those of a tenant, and one for all.
+//! instance, and one that all tenants share.
 //!
-//! A part counts for all three budgets from before it is read until it is sent or released. A get charges its parts one after
+//! A part counts for both budgets from before it is read until it is sent or released. A get charges its parts one after
 //! the other, in the order in which it sends them. So a get that holds memory also holds the part that it sends next. It
 //! releases that part when it is sent, or when the client is slow (see [`crate::api::get`]). So no get waits forever.
 //!
@@ -13,6 +13,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use kvkeep_core::{InstanceId, RankId, TenantId};
+use kvkeep_turns::{FairQueue, Turn};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -48,40 +49,36 @@ impl ByteBudget {
     fn bytes(&self) -> u64 {
         u64::from(self.total) * PERMIT_BYTES
     }
-
-    fn is_short(&self) -> bool {
-        self.permits.available_permits() == 0
-    }
 }
 
 /// The budgets of one instance.
 #[derive(Clone, Debug)]
 pub struct ReadBudget {
-    /// Its own budget, that of its tenant, and that of all.
-    arena: [ByteBudget; 3],
+    own: ByteBudget,
+    tenant: TenantId,
+    all: Arc<FairQueue>,
     direct: ByteBudget,
 }
 
 /// Bytes that are charged until this value is dropped.
 #[derive(Debug)]
 pub struct Charge {
-    _permits: [Option<OwnedSemaphorePermit>; 3],
+    _own: Option<OwnedSemaphorePermit>,
+    _shared: Option<Turn>,
 }
 
 impl ReadBudget {
     /// Waits until a part of this size can be held, and charges it.
     pub async fn charge(&self, bytes: u64) -> Charge {
-        // The smallest budget comes first and limits the share of the larger ones. So nobody can take everything.
-        let [instance, tenant, all] = &self.arena;
-        let own = instance.take(bytes).await;
-        let bytes = bytes.min(instance.bytes());
-        let of_tenant = tenant.take(bytes).await;
-        Charge { _permits: [own, of_tenant, all.take(bytes.min(tenant.bytes())).await] }
+        // The smaller budget comes first, so that one instance cannot take all of its tenant's share.
+        let own = self.own.take(bytes).await;
+        let shared = self.all.take(self.tenant, bytes.next_multiple_of(PERMIT_BYTES).min(self.own.bytes())).await;
+        Charge { _own: own, _shared: Some(shared) }
     }
 
     /// Waits until a part of this size can be read straight into memory of the client, and charges it.
     pub async fn charge_direct(&self, bytes: u64) -> Charge {
-        Charge { _permits: [self.direct.take(bytes).await, None, None] }
+        Charge { _own: self.direct.take(bytes).await, _shared: None }
     }
 }
 
@@ -91,11 +88,10 @@ type InstanceBudgets = (ByteBudget, HashMap<RankId, ByteBudget>);
 /// The budgets of all instances.
 #[derive(Debug)]
 pub struct ReadBudgets {
-    all: ByteBudget,
+    all: Arc<FairQueue>,
     bytes_per_instance: u64,
     direct_bytes: u64,
     instances: Mutex<HashMap<InstanceId, InstanceBudgets>>,
-    tenants: Mutex<HashMap<TenantId, ByteBudget>>,
 }
 
 impl ReadBudgets {
@@ -103,8 +99,8 @@ impl ReadBudgets {
     pub fn new(dram_bytes: u64, bytes_per_instance: u64, drives: u32) -> Self {
         // Parts from other nodes count here too, and a large host needs more of them under way than its drives do.
         let direct_bytes = (DIRECT_READ_BYTES * u64::from(drives)).max(bytes_per_instance);
-        let all = ByteBudget::new(dram_bytes / ARENA_SHARE);
-        Self { all, bytes_per_instance, direct_bytes, instances: Mutex::default(), tenants: Mutex::default() }
+        let all = FairQueue::keeping_room(dram_bytes / ARENA_SHARE);
+        Self { all, bytes_per_instance, direct_bytes, instances: Mutex::default() }
     }
 
     /// Returns the budgets for a get of an instance whose first part has this rank.
@@ -116,14 +112,12 @@ impl ReadBudgets {
             let direct = ranks.entry(RankId(rank.0 % MAX_RANKS)).or_insert_with(|| ByteBudget::new(self.direct_bytes));
             (own.clone(), direct.clone())
         };
-        let new = || ByteBudget::new(TenantId::max_share(self.all.bytes()));
-        let of_tenant = self.tenants.lock().entry(tenant).or_insert_with(new).clone();
-        ReadBudget { arena: [own, of_tenant, self.all.clone()], direct }
+        ReadBudget { own, tenant, all: Arc::clone(&self.all), direct }
     }
 
-    /// Whether gets wait for memory that other gets hold. A semaphore with waiting tasks has no free permits.
-    pub fn are_short(&self) -> bool {
-        self.all.is_short() || self.tenants.lock().values().any(ByteBudget::is_short)
+    /// Whether gets wait for memory that this tenant holds. Those of a tenant that holds more than it do not count.
+    pub fn are_short_for(&self, tenant: TenantId) -> bool {
+        self.all.is_wanted_from(tenant)
     }
 
     /// Removes the budget of an instance that has ended.
@@ -187,10 +181,19 @@ mod tests {
         };
         let one = hold(1);
         assert_eq!(one.len(), 3);
-        assert!(budgets.are_short());
         let other = hold(2);
         assert_eq!((one.len() + other.len()) as u64 * 2 * MIB, 64 * MIB / ARENA_SHARE);
-        drop((one, other));
-        assert!(!budgets.are_short());
+    }
+
+    #[test]
+    fn two_tenants_that_wait_for_the_disk_leave_memory_to_a_third() {
+        let budgets = ReadBudgets::new(64 * MIB, 8 * MIB, 1);
+        let [first, second, third] = [1, 2, 3].map(|n| budgets.of(InstanceId([n; 16]), RankId(0), TenantId(n.into())));
+        let hold = |budget: &ReadBudget| Vec::from_iter(std::iter::from_fn(|| budget.charge(64 << 10).now_or_never()));
+        let _held = [hold(&first), hold(&second)];
+        let mut waiting = Box::pin(first.charge(MIB));
+        assert!((&mut waiting).now_or_never().is_none());
+        assert!(third.charge(64 << 10).now_or_never().is_some());
+        assert!(budgets.are_short_for(first.tenant) && !budgets.are_short_for(third.tenant));
     }
 }

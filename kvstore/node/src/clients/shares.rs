@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use kvkeep_core::TenantId;
+use kvkeep_turns::is_within_share;
 use parking_lot::Mutex;
 
 /// The amount that each tenant uses.
@@ -24,12 +25,12 @@ impl TenantShares {
         self.0.lock().values().sum()
     }
 
-    /// `None`: all tenants together would have more than `max`, or this one more than its share of it.
+    /// `None`: all tenants together would have more than `max`, or this one more than its share of what the others leave.
     pub fn take(self: &Arc<Self>, tenant: TenantId, amount: u64, max: u64) -> Option<TakenShare> {
         let mut of_tenant = self.0.lock();
         let all = of_tenant.values().sum::<u64>();
         let own = of_tenant.get(&tenant).copied().unwrap_or(0);
-        if all + amount > max || own + amount > TenantId::max_share(max) {
+        if amount > TenantId::max_share(max) || !is_within_share(own, amount, max.saturating_sub(all)) {
             return None;
         }
         of_tenant.insert(tenant, own + amount);

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
+use kvkeep_core::directory::Located;
 use kvkeep_core::{Digest, MissReason, PartStatus, Result};
 use kvkeep_proto::v1;
 use kvkeep_store::dram_hold::DramHold;
@@ -120,9 +121,11 @@ impl DramLoad<'_> {
         let mut bytes = 0;
         for found in store.inventory.located(digest) {
             if found.slot.is_none() {
+                let is_loaded = |part: &Located| part.id == found.id && part.slot.is_some();
                 match store.promoter.read_up(caller, &found, None).await {
                     ReadOutcome::Ready(..) => {}
                     ReadOutcome::No(status, reason) => return Err((status, reason)),
+                    ReadOutcome::Again if store.inventory.located(digest).iter().any(is_loaded) => {}
                     ReadOutcome::Again if store.inventory.has_part(&found.id) => {
                         return Err((PartStatus::Throttled, MissReason::Pending));
                     }

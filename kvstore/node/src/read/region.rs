@@ -43,7 +43,7 @@ pub(crate) enum RegionPart {
     Delivered(Box<PartMeta>, Tier),
     /// The caller must copy or lend a hit, and hold the charge until then.
     Fetched(Fetched, Option<Charge>),
-    /// The deadline passed while the read waited for its budget.
+    /// The deadline passed while the read waited.
     Late,
     /// The client took its memory back.
     Revoked,
@@ -83,7 +83,10 @@ impl<T: RegionTarget> RegionRead<'_, T> {
             }
             is_copied
         };
-        small_reads::read_batch(&self.path.blocks, self.plan.handle, &self.reads[items], deliver).await;
+        let tenant = self.plan.caller.tenant;
+        let reading = small_reads::read_batch(&self.path.blocks, tenant, self.plan.handle, &self.reads[items], deliver);
+        // After the deadline, the caller reports the parts that were not delivered as late.
+        let _ = timeout_at(self.deadline, reading).await;
     }
 
     /// Reads one part in the cheapest way. `compare` applies if it comes from a slot.
@@ -100,7 +103,10 @@ impl<T: RegionTarget> RegionRead<'_, T> {
             let Ok(granted) = timeout_at(self.deadline, charging).await else { return RegionPart::Late };
             charge = Some(granted);
         }
-        RegionPart::Fetched(self.path.fetch(self.plan, self.reads[item].clone(), compare).await, charge)
+        let fetching = self.path.fetch(self.plan, self.reads[item].clone(), compare);
+        timeout_at(self.deadline, fetching)
+            .await
+            .map_or(RegionPart::Late, |fetched| RegionPart::Fetched(fetched, charge))
     }
 
     /// Lets the device write a part into the region. `None`: the part must be read in another way.
@@ -110,7 +116,9 @@ impl<T: RegionTarget> RegionRead<'_, T> {
         let found = self.path.blocks.find_direct(self.plan.handle, read)?;
         let into = target.io_buf(u64::from(found.len))?;
         let Some(_charge) = self.charge_direct(u64::from(found.len)).await else { return Some(RegionPart::Late) };
-        // The cancel flag is held from before the read until its end.
+        let waiting = self.path.blocks.promoter.turns.for_direct_read(self.plan.caller.tenant, found.len);
+        let Ok(_turn) = timeout_at(self.deadline, waiting).await else { return Some(RegionPart::Late) };
+        // The cancel flag is held from before the read until its end, which no deadline can hasten.
         if self.cancel_flag.is_some_and(|cancel_flag| !begin_copy(cancel_flag)) {
             return Some(RegionPart::Revoked);
         }

@@ -82,7 +82,7 @@ impl GetInto {
     /// Serves the call.
     pub async fn run(self, stop: CancellationToken) -> Result<ReplyWithLoan> {
         let mut meter = self.get.meter(&self.api.telemetry);
-        let _transfer = self.api.clients.admission.begin(self.get.call.caller.tenant);
+        let _transfer = self.api.clients.admission.begin_get(self.get.call.caller.tenant, self.plan.all_in_dram);
         if self.get.current {
             self.get.count(&self.api.blocks);
         }

@@ -156,9 +156,9 @@ impl OpenWrites {
                 return Ok(end.then_some(Err(error)));
             }
         };
-        let _transfer = peer.api.clients.admission.begin(hello.tenant);
+        let landing = land(upload, frames, ReservationId(write.reservation_id), write.offset, payload);
         if payload > 0
-            && let Err(error) = land(upload, frames, ReservationId(write.reservation_id), write.offset, payload).await?
+            && let Err(error) = peer.api.clients.admission.receiving(hello.tenant, landing).await?
         {
             self.end(call);
             return Ok(Some(Err(error)));

@@ -155,7 +155,7 @@ impl Peer {
     }
 
     fn may_wait(&self) -> bool {
-        !self.api.clients.read_budgets.are_short()
+        !self.connection.hello().is_some_and(|hello| self.api.clients.read_budgets.are_short_for(hello.tenant))
     }
 
     async fn complete(&self, sending: impl Future<Output = io::Result<()>>) -> io::Result<()> {

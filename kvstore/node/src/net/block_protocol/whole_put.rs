@@ -81,7 +81,8 @@ impl WholePut {
             Ok(reserve) => reserve,
             Err(error) => return frames.skip(payload).await.map(|()| Err(error)),
         };
-        match Self::read(api, &call, &reserve, &lengths, frames).await {
+        let reading = Self::read(api, &call, &reserve, &lengths, frames);
+        match api.clients.admission.receiving(call.caller.tenant, reading).await {
             Ok(commit) => Ok(Ok(Self { api: api.clone(), call, reserve, commit })),
             Err(error) => {
                 abandon(api, &call, &reserve);
@@ -98,7 +99,6 @@ impl WholePut {
         lengths: &[u64],
         frames: &mut FrameReader,
     ) -> io::Result<v1::CommitRequest> {
-        let _transfer = api.clients.admission.begin(call.caller.tenant);
         let mut upload = api.blocks.writer(call.caller);
         let mut reserved = Vec::with_capacity(lengths.len());
         for (n, length) in lengths.iter().enumerate() {

@@ -23,6 +23,7 @@ use prost::Message;
 use tonic::{Extensions, Request, Response, Status, Streaming};
 
 use crate::api::call_meter::CallMeter;
+use crate::api::deadline::{LAST_STEPS, ending_by};
 use crate::api::put::write_reply;
 use crate::api::roles::ClientRequest;
 use crate::api::{Api, ApiCall, save, within};
@@ -60,7 +61,7 @@ impl GrpcApi {
         };
         let is_unknown = request.get_ref().handles().into_iter().any(is_ahead);
         let opened = self.check(request, Some(context))?;
-        catalogue.catch_up_if(is_unknown).await.map_err(refusal)?;
+        ending_by(opened.0.deadline, catalogue.catch_up_if(is_unknown)).await.map_err(refusal)?;
         Ok(opened)
     }
 
@@ -122,11 +123,12 @@ impl GrpcApi {
 }
 
 /// Implements a service. Each method in the list has one request and one reply, and calls the function after `=`, of [`Api`] or of a part.
-/// The closure takes the message out of its request. Other methods follow in braces: streams, and those that measure themselves
+/// The closure takes the message out of its request, and `overtime` is how long after its deadline a function is ended. Other methods
+/// follow in braces: streams, and those that measure themselves
 /// because the block protocol has them, too.
 macro_rules! service {
     (
-        $service:path, |$api:ident, $request:ident| $open:expr;
+        $service:path, |$api:ident, $request:ident| $open:expr, overtime = $overtime:expr;
         $($method:ident($message:ident) -> $reply:ident = $function:ident $(in $part:ident)?;)+
         { $($other:tt)* }
     ) => {
@@ -136,7 +138,7 @@ macro_rules! service {
                 let $api = self;
                 let (call, message, audited) = $open?;
                 let _meter = CallMeter::start(&self.0.telemetry, &call, stringify!($function));
-                let result = self.0$(.$part)?.$function(&call, message).await;
+                let result = ending_by(call.deadline + $overtime, self.0$(.$part)?.$function(&call, message)).await;
                 if let Some(audited) = audited {
                     audited.finish(&result);
                 }
@@ -148,7 +150,7 @@ macro_rules! service {
 }
 
 service! {
-    v1::blocks_server::Blocks, |api, request| api.open(request).await;
+    v1::blocks_server::Blocks, |api, request| api.open(request).await, overtime = LAST_STEPS;
     register_namespace(RegisterNamespaceRequest) -> RegisterNamespaceReply = register_namespace in catalogue_api;
     update_weights(UpdateWeightsRequest) -> UpdateWeightsReply = update_weights in catalogue_api;
     remove_namespace(RemoveNamespaceRequest) -> RemoveNamespaceReply = remove_namespace in catalogue_api;
@@ -224,7 +226,7 @@ service! {
 }
 
 service! {
-    v1::sessions_server::Sessions, |api, request| api.open(request).await;
+    v1::sessions_server::Sessions, |api, request| api.open(request).await, overtime = LAST_STEPS;
     open(OpenSessionRequest) -> OpenSessionReply = open_session in session_api;
     append(AppendSessionRequest) -> AppendSessionReply = append_session in session_api;
     get(GetSessionRequest) -> GetSessionReply = get_session in session_api;
@@ -243,7 +245,8 @@ service! {
         async fn save(&self, request: Request<v1::SaveSessionRequest>) -> GrpcResult<v1::SaveSessionReply> {
             let (call, request, _) = self.open(request).await?;
             let _meter = CallMeter::start(&self.0.telemetry, &call, "save_session");
-            self.charged(call.caller.tenant, save::save_session(&self.0, &call, request).await)
+            let saving = save::save_session(&self.0, &call, request);
+            self.charged(call.caller.tenant, ending_by(call.deadline + LAST_STEPS, saving).await)
         }
 
         type RestoreStream = streams::RestoreReplies;
@@ -256,7 +259,9 @@ service! {
 }
 
 service! {
-    v1::admin_server::Admin, |api, request| api.check(request, None);
+    // These calls have no context, and some name a wait of their own.
+    v1::admin_server::Admin, |api, request| api.check(request, None),
+    overtime = Duration::from_millis(api.0.config.limits.max_deadline_ms.into());
     status(StatusRequest) -> StatusReply = status in inspect_api;
     list_namespaces(ListNamespacesRequest) -> ListNamespacesReply = list_namespaces in inspect_api;
     list_leases(ListLeasesRequest) -> ListLeasesReply = list_leases in inspect_api;

@@ -1,6 +1,6 @@
 //! Calls for operators. They return the messages of the API without a conversion.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use kvkeep_core::Tier;
 use kvkeep_proto::v1;
@@ -9,6 +9,7 @@ use crate::call::Call;
 use crate::client::Client;
 use crate::convert;
 use crate::error::Result;
+use crate::started_call::StartedCall;
 
 /// Longest wait of one request for a running `fsck`, in milliseconds.
 const FSCK_STEP_MS: u32 = 10_000;
@@ -66,11 +67,10 @@ impl Admin {
     /// Checks that the blocks of all sessions are stored. `sweep` collects garbage first. This waits until the deadline of the call,
     /// even if that is beyond the server's limit for one request.
     pub async fn fsck(&self, sweep: bool, call: &Call) -> Result<v1::FsckReply> {
-        let until = Instant::now() + call.deadline.unwrap_or(self.client.config().deadline);
+        let started = StartedCall::with_default(call, self.client.config().deadline);
         let mut request = v1::FsckRequest { collect_garbage: sweep, wait_ms: FSCK_STEP_MS, check_id: 0 };
         loop {
-            let step = call.clone().within(until.saturating_duration_since(Instant::now()));
-            let reply = self.client.shared.unary(&step, |_| request).await?;
+            let reply = self.client.shared.unary(&started.rest(), |_| request).await?;
             if !reply.running {
                 return Ok(reply);
             }
@@ -116,9 +116,10 @@ impl Admin {
 
     /// Returns all archived sessions.
     pub async fn archived_sessions(&self, call: &Call) -> Result<Vec<v1::ArchivedSessionInfo>> {
+        let started = StartedCall::new(call);
         let (mut all, mut page_token) = (Vec::new(), String::new());
         loop {
-            let page = self.archive_page(None, &page_token, call).await?;
+            let page = self.archive_page(None, &page_token, &started.rest()).await?;
             all.extend(page.sessions);
             page_token = page.next_page_token;
             if page_token.is_empty() {

@@ -13,7 +13,10 @@ use crate::region::staging::DeviceOrder;
 pub struct Call {
     /// Id of the engine's request. Several calls can belong to one request. It also names the lease.
     pub request_id: RequestId,
-    /// Deadline of the whole call with its retries. `None` is the default of the client. The server has an upper limit.
+    /// Deadline of the whole call, with all its requests and retries. The server has an upper limit for each request.
+    ///
+    /// `None` is the default of the client. Listings, prefetches, removals, and reads and changes of long sessions get that default
+    /// once for each page or batch.
     pub deadline: Option<Duration>,
     /// Properties of the request for the eviction policy.
     pub info: RequestInfo,

@@ -14,9 +14,13 @@ use crate::block_protocol::tcp_options::TcpOptions;
 use crate::call::Call;
 use crate::config::{ClientConfig, Route};
 use crate::connection::Hello;
+use crate::endpoint::Target;
 use crate::error::Result;
 use crate::process::lock;
 use crate::transport::{ClientInner, Counters};
+
+/// Time for a hello after the search for a server has used up the deadline. A refusal arrives within it, and says more than `late`.
+const LAST_HELLO: Duration = Duration::from_millis(50);
 
 /// A client of one KVKeep server. Clones are cheap and share connections and the retry budget.
 #[derive(Clone)]
@@ -48,9 +52,14 @@ impl Client {
         let client = Self::lazy(config)?;
         let shared = &client.shared;
         let within = shared.config.deadline.min(shared.config.connect_timeout + Duration::from_secs(3));
-        shared.servers.find_other(shared.servers.choice()).await;
+        let began = Instant::now();
+        // If no server of a list answers, the hello below reports that.
+        let _ = tokio::time::timeout(within, shared.servers.find_other(shared.servers.choice())).await;
         let server = shared.servers.current();
         for connection in &server.connections {
+            let is_starting = matches!(server.target, Target::Local(_));
+            let within =
+                if is_starting { within } else { within.saturating_sub(began.elapsed()).max(LAST_HELLO.min(within)) };
             let (_, hello) = connection
                 .introduce(&shared.config, &server.target, within)
                 .await

@@ -63,6 +63,7 @@ pub mod region;
 mod seeds;
 mod servers;
 pub mod sessions;
+mod started_call;
 mod stripes;
 mod transfer;
 mod transport;

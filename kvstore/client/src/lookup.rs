@@ -14,6 +14,7 @@ use crate::connection::Greeting;
 use crate::convert;
 use crate::error::{Error, Result};
 use crate::namespace::{Lease, Namespace};
+use crate::started_call::StartedCall;
 
 /// One prefix to look up.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -144,13 +145,14 @@ impl Namespace {
     ) -> BoxFuture<'a, Result<Vec<Result<CachedPrefix>>>> {
         Box::pin(async move {
             let mut results = Vec::with_capacity(queries.len());
+            let shared = &self.client.shared;
+            let started = StartedCall::with_default(call, shared.config.deadline);
             for queries in self.split(queries) {
-                let shared = &self.client.shared;
                 let request = |ctx| v1::LookupRequest {
                     ctx: Some(ctx),
                     queries: queries.iter().map(|q| self.query_to_proto(q, call)).collect(),
                 };
-                let reply = match shared.call(call, request).await {
+                let reply = match shared.call(&started.rest(), request).await {
                     Ok(reply) => reply,
                     Err(e) => {
                         let reason = shared.miss(e)?;

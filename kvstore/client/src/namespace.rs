@@ -14,6 +14,7 @@ use crate::client::Client;
 use crate::convert;
 use crate::error::Result;
 use crate::process::fresh_instance;
+use crate::started_call::StartedCall;
 
 /// A registered namespace with the weights version at the time of its registration. Clones are cheap.
 #[derive(Clone)]
@@ -129,9 +130,10 @@ impl Namespace {
             // The calls of one request extend the same lease.
             call.request_id = RequestId::new(&fresh_instance().0)?;
         }
+        let started = StartedCall::with_default(&call, self.client.config().deadline);
         let (mut all, mut statuses) = (None::<Lease>, Vec::with_capacity(keys.len()));
         for keys in keys.chunks(self.batch()) {
-            let (lease, some) = match self.lease_call(0, keys, ttl, &call).await {
+            let (lease, some) = match self.lease_call(0, keys, ttl, &started.rest()).await {
                 Ok(leased) => leased,
                 // The caller must get the lease of the first blocks, to release it.
                 Err(_) if all.is_some() => break,
@@ -182,12 +184,13 @@ impl Namespace {
 
     /// Counts as an access to each block without reading it. Returns the number of cached blocks.
     pub async fn touch(&self, keys: &[Bytes], call: &Call) -> Result<u32> {
+        let started = StartedCall::with_default(call, self.client.config().deadline);
         let (mut touched, mut rest) = (0, keys);
         while !rest.is_empty() {
             let keys = self.client.shared.hello().fitting(rest);
             rest = &rest[keys.len()..];
             let request = |ctx| v1::TouchRequest { ctx: Some(ctx), handle: self.wire_handle(), keys: keys.to_vec() };
-            let reply = self.client.shared.call(call, request).await;
+            let reply = self.client.shared.call(&started.rest(), request).await;
             match reply {
                 Ok(reply) => touched += reply.touched,
                 Err(e) => drop(self.client.shared.miss(e)?),
@@ -199,6 +202,7 @@ impl Namespace {
     /// Loads blocks into a faster tier in the background. Returns at once how many were started, already there, or
     /// refused.
     pub async fn prefetch(&self, keys: &[Bytes], to: Tier, call: &Call) -> Result<v1::PrefetchReply> {
+        let started = StartedCall::new(call);
         let mut sum = v1::PrefetchReply::default();
         for keys in keys.chunks(self.batch()) {
             let request = |ctx| v1::PrefetchRequest {
@@ -207,7 +211,7 @@ impl Namespace {
                 keys: keys.to_vec(),
                 to: convert::tier_to_proto(to),
             };
-            let reply = self.client.shared.unary(call, request).await?;
+            let reply = self.client.shared.unary(&started.rest(), request).await?;
             sum.started += reply.started;
             sum.already += reply.already;
             sum.refused += reply.refused;
@@ -217,10 +221,11 @@ impl Namespace {
 
     /// Deletes blocks. They cannot be read any more. If a block is leased or being read, its memory is freed later.
     pub async fn remove(&self, keys: &[Bytes], call: &Call) -> Result<v1::RemoveReply> {
+        let started = StartedCall::new(call);
         let mut sum = v1::RemoveReply::default();
         for keys in keys.chunks(self.batch()) {
             let request = |ctx| v1::RemoveRequest { ctx: Some(ctx), handle: self.wire_handle(), keys: keys.to_vec() };
-            let reply = self.client.shared.unary(call, request).await?;
+            let reply = self.client.shared.unary(&started.rest(), request).await?;
             sum.removed += reply.removed;
             sum.absent += reply.absent;
             sum.held += reply.held;
@@ -250,10 +255,11 @@ impl Namespace {
 
     /// Returns the first `limit` blocks whose key starts with `prefix`, and whether there are more.
     pub async fn list(&self, prefix: &Bytes, limit: usize, call: &Call) -> Result<(Vec<v1::BlockInfo>, bool)> {
+        let started = StartedCall::new(call);
         let (mut blocks, mut keys, mut token) = (Vec::new(), std::collections::HashSet::new(), Bytes::new());
         loop {
             let want = u32::try_from(limit - blocks.len()).unwrap_or(u32::MAX);
-            let page = self.list_page(prefix, &token, want, call).await?;
+            let page = self.list_page(prefix, &token, want, &started.rest()).await?;
             // The server can list a block more than once.
             blocks.extend(page.blocks.into_iter().filter(|block| keys.insert(block.key.clone())));
             token = page.next_page_token;

@@ -17,7 +17,7 @@ use kvkeep_proto::v1;
 use parking_lot::{Mutex, RwLock};
 use serde::Serialize;
 
-use crate::block_protocol::pool::Pool;
+use crate::block_protocol::pool::{Pool, PooledConnection};
 use crate::block_protocol::tcp_options::TcpOptions;
 use crate::budget::Bucket;
 use crate::call::Call;
@@ -284,7 +284,19 @@ impl ClientInner {
     }
 }
 
-impl Tries<'_> {
+impl<'a> Tries<'a> {
+    /// Returns a block connection for the next attempt. Waiting for a free one, or making a new one, ends at the deadline.
+    pub(crate) async fn connection(&self, method: &'static str) -> Result<PooledConnection<'a>> {
+        let left = self.left(method)?;
+        let connecting = tokio::time::timeout(left, self.shared.connection());
+        connecting.await.unwrap_or_else(|_| Err(Error::late(method).in_hello()))
+    }
+
+    /// Returns the options for a step that makes attempts of its own, with the time that is left.
+    pub(crate) fn rest(&self, call: &Call) -> Call {
+        call.clone().within(self.deadline.saturating_duration_since(Instant::now()))
+    }
+
     /// Returns the remaining time, or `late` if the deadline has passed.
     pub(crate) fn left(&self, method: &'static str) -> Result<Duration> {
         match self.deadline.saturating_duration_since(Instant::now()) {

@@ -13,8 +13,8 @@ use crate::namespace::Namespace;
 use crate::process::lock;
 use crate::region::Region;
 
-/// Additional time after the deadline before a call is dropped. Some calls, such as a restore, answer shortly after it.
-const GRACE: Duration = Duration::from_secs(3);
+/// Additional time after the deadline before a call is dropped. Its own result at the deadline says more than `late`.
+const GRACE: Duration = Duration::from_millis(100);
 
 impl Engine {
     /// Runs calls of the async SDK on the namespace of this engine, for example on sessions. The closure gets a

@@ -10,6 +10,7 @@ use kvkeep_wire::sessions::{
 use crate::call::Call;
 use crate::error::Result;
 use crate::sessions::{ContentPart, Sessions};
+use crate::started_call::StartedCall;
 
 /// Every server accepts a message with this many bytes of token ids, keys and content.
 const MAX_CHANGE_BYTES: usize = 15 << 20;
@@ -35,8 +36,10 @@ impl Sessions {
         {
             return Ok(self.append_at_once(id, append, None, call).await?.0);
         }
-        let send = |step: v1::AppendSessionRequest| {
-            self.ask(call, move |ctx| v1::AppendSessionRequest { ctx: Some(ctx), name: self.name(id), ..step.clone() })
+        let started = StartedCall::new(call);
+        let send = |step: v1::AppendSessionRequest| async move {
+            let request = |ctx| v1::AppendSessionRequest { ctx: Some(ctx), name: self.name(id), ..step.clone() };
+            self.ask(&started.rest(), request).await
         };
         append_in_steps(append, self.ns.batch(), send).await
     }

@@ -16,8 +16,8 @@ use crate::sessions::Sessions;
 use crate::transport::Safety;
 
 const METHOD: &str = "restore_session";
-/// Additional time for the last message of a restore, which the server sends at the deadline.
-const GRACE: Duration = Duration::from_secs(2);
+/// The server stops loading at most this long before the deadline, so that its result arrives in time.
+const MAX_MARGIN: Duration = Duration::from_secs(1);
 
 /// Options of a restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,7 +71,11 @@ pub struct Restored {
 impl Restored {
     /// Whether all blocks of the session are in the tier.
     pub fn is_whole(&self) -> bool {
-        self.weights_current && self.missing.is_empty() && self.progress.blocks == self.progress.total_blocks
+        let is_unknown = self.late && self.progress.total_blocks == 0;
+        !is_unknown
+            && self.weights_current
+            && self.missing.is_empty()
+            && self.progress.blocks == self.progress.total_blocks
     }
 }
 
@@ -92,19 +96,19 @@ pub struct MissingRun {
 pub struct Restoring {
     messages: tonic::Streaming<v1::RestoreProgress>,
     until: tokio::time::Instant,
+    reported: Progress,
     last: Option<Restored>,
     revision: Option<SessionRevision>,
 }
 
 impl Sessions {
-    /// Loads a session into a tier. At the deadline of the call, the restore ends with the blocks that are loaded.
+    /// Loads a session into a tier. Shortly before the deadline of the call, the restore ends with the blocks that are loaded.
     pub async fn restore(&self, id: &str, restore: &Restore, call: &Call) -> Result<Restoring> {
         let shared = &self.ns.client.shared;
-        let until = tokio::time::Instant::now() + shared.within(call) + GRACE;
-        let open = |channel, left| {
-            // Do not set a grpc-timeout: the last message comes at the deadline and would be lost.
+        let until = tokio::time::Instant::now() + shared.within(call);
+        let open = |channel, left: Duration| {
             let request = v1::RestoreSessionRequest {
-                ctx: Some(call.to_proto(left)),
+                ctx: Some(call.to_proto(left.saturating_sub(MAX_MARGIN.min(left / 4)))),
                 name: self.name(id),
                 tier: convert::tier_to_proto(restore.tier),
                 lease: restore.lease.map(|ttl| v1::LeaseOptions { ttl_ms: convert::millis_to_proto(ttl) }),
@@ -112,7 +116,7 @@ impl Sessions {
             async move { sessions(channel).restore(request).await }
         };
         let messages = shared.grpc(METHOD, Safety::Repeatable, call, open).await?;
-        Ok(Restoring { messages, until, last: None, revision: None })
+        Ok(Restoring { messages, until, reported: Progress::default(), last: None, revision: None })
     }
 }
 
@@ -122,8 +126,13 @@ impl Restoring {
         if self.last.is_some() {
             return Ok(None);
         }
-        let next = tokio::time::timeout_at(self.until, self.messages.message()).await;
-        let next = next.map_err(|_| Error::late(METHOD))?.map_err(|s| Error::from_status(METHOD, s))?;
+        let Ok(next) = tokio::time::timeout_at(self.until, self.messages.message()).await else {
+            // Without the server's result, no block is known to be usable.
+            let late = v1::RestoreProgress { weights_current: true, late: true, ..Default::default() };
+            self.last = Some(restored(self.reported, late));
+            return Ok(None);
+        };
+        let next = next.map_err(|s| Error::from_status(METHOD, s))?;
         let Some(message) = next else {
             return Err(Error::new(ErrorKind::Unreachable, "the server ended a restore without a result"));
         };
@@ -140,6 +149,7 @@ impl Restoring {
             let _ = tokio::time::timeout_at(self.until, self.messages.message()).await;
             return Ok(None);
         }
+        self.reported = progress;
         Ok(Some(progress))
     }
 

@@ -1,7 +1,6 @@
 //! Makes a session follow a conversation of which the caller has the whole history. The server decides what that takes.
 
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::Instant;
 
 use kvkeep_core::ErrorKind as CoreKind;
 use kvkeep_core::session::SessionRevision;
@@ -16,6 +15,7 @@ use crate::call::Call;
 use crate::convert;
 use crate::error::{ErrorKind, Result};
 use crate::sessions::{ListSessions, OpenSession, Opening, Sessions};
+use crate::started_call::StartedCall;
 use crate::transport::Safety;
 
 /// Options of [`Sessions::save`]. Begin with the default, and set the fields that differ.
@@ -68,23 +68,29 @@ impl Sessions {
         call: &Call,
     ) -> Result<Saved> {
         conversation.check()?;
-        let in_steps = SdkSave { sessions: self, open: &options.open, replace: options.replace, how, call };
+        let in_steps = SdkSave {
+            sessions: self,
+            open: &options.open,
+            replace: options.replace,
+            how,
+            call: StartedCall::new(call),
+        };
         if !self.has_revisions() || !fits_one_call(&conversation.token_ids, &conversation.keys, &[]) {
             return in_steps.run(id, conversation).await;
         }
         let whole = self.with_time_for(&conversation.token_ids, &conversation.keys, call);
-        let until = Instant::now() + self.ns.client.shared.within(&whole);
-        let rest = || call.clone().within(until.saturating_duration_since(Instant::now()));
-        let (opened, _) = self.open_as(id, &options.open, how, &rest()).await?;
+        let started = StartedCall::new(&whole);
+        let (opened, _) = self.open_as(id, &options.open, how, &started.rest()).await?;
         // The open can have reached another server than the last call.
         if !self.has_revisions() {
             return in_steps.run(id, conversation).await;
         }
         let sent = AtomicU32::new(0);
-        let error = match self.save_at(id, (conversation, options.replace), opened.revision(), &sent, &rest()).await {
-            Err(error) => error,
-            saved => return saved,
-        };
+        let error =
+            match self.save_at(id, (conversation, options.replace), opened.revision(), &sent, &started.rest()).await {
+                Err(error) => error,
+                saved => return saved,
+            };
         match error.kind() {
             // A node of the cluster is too old.
             ErrorKind::Refused(CoreKind::Config) | ErrorKind::Version => in_steps.run(id, conversation).await,
@@ -102,7 +108,7 @@ impl Sessions {
                     implicit: how == Opening::Implicit,
                     ..self.save_request(ctx, id, conversation, options.replace)
                 };
-                saved_of(self.ask(&rest(), request).await?)
+                saved_of(self.ask(&started.rest(), request).await?)
             }
             _ => Err(error),
         }

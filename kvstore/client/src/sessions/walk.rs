@@ -13,6 +13,7 @@ use crate::call::Call;
 use crate::error::{Error, Result};
 use crate::sessions::Sessions;
 use crate::sessions::info::{ListSessions, Tokens};
+use crate::started_call::StartedCall;
 
 /// Reads the blocks of a session page by page. It includes blocks that are appended in the meantime, and fails with `conflict` after
 /// any other change of them.
@@ -28,11 +29,14 @@ pub struct ManifestWalk<'a> {
 impl ManifestWalk<'_> {
     /// Returns the next blocks, or `None` after the last one.
     pub async fn next_page(&mut self) -> Result<Option<Vec<ManifestBlock>>> {
+        self.read_page(self.call).await
+    }
+
+    async fn read_page(&mut self, call: &Call) -> Result<Option<Vec<ManifestBlock>>> {
         if self.end.is_some_and(|end| self.next >= end) {
             return Ok(None);
         }
-        let (page, revision) =
-            self.sessions.manifest_page(self.id, (self.next, 0), false, self.revision, self.call).await?;
+        let (page, revision) = self.sessions.manifest_page(self.id, (self.next, 0), false, self.revision, call).await?;
         if page.blocks.is_empty() && page.total > self.next {
             return Err(
                 Error::protocol("a page of a manifest is empty, but not the last one").with("session_id", self.id)
@@ -73,10 +77,11 @@ impl Sessions {
         limit: usize,
         call: &Call,
     ) -> Result<(Vec<SessionInfo>, bool)> {
+        let started = StartedCall::new(call);
         let (mut sessions, mut token, mut seen) = (Vec::new(), Bytes::new(), std::collections::HashSet::new());
         loop {
             let want = u32::try_from(limit - sessions.len()).unwrap_or(u32::MAX);
-            let page = self.page(which, active_only, &token, want, call).await?;
+            let page = self.page(which, active_only, &token, want, &started.rest()).await?;
             // A session that leaves the cluster between two pages appears twice.
             sessions.extend(page.sessions.into_iter().filter(|s| seen.insert((s.handle.namespace, s.id.clone()))));
             token = page.next_page_token;
@@ -94,10 +99,15 @@ impl Sessions {
     }
 
     /// Repeats a read that an edit has interrupted, until the deadline of the call.
-    async fn uninterrupted<T, F: Future<Output = Result<T>>>(&self, call: &Call, read: impl Fn() -> F) -> Result<T> {
+    async fn uninterrupted<T, F: Future<Output = Result<T>>>(
+        &self,
+        call: &Call,
+        read: impl Fn(Call) -> F,
+    ) -> Result<T> {
+        let started = StartedCall::new(call);
         let until = Instant::now() + self.ns.client.shared.within(call);
         loop {
-            match read().await {
+            match read(started.rest()).await {
                 Err(error)
                     if error.context().any(|(field, _)| field == EXPECTED_REVISION) && Instant::now() < until => {}
                 result => return result,
@@ -107,7 +117,7 @@ impl Sessions {
 
     /// Returns all blocks of one state of a session.
     pub async fn manifest_all(&self, id: &str, call: &Call) -> Result<Vec<ManifestBlock>> {
-        self.uninterrupted(call, || self.read_manifest(id, None, call)).await
+        self.uninterrupted(call, |call| async move { self.read_manifest(id, None, &call).await }).await
     }
 
     pub(super) async fn read_manifest(
@@ -116,9 +126,10 @@ impl Sessions {
         since: Option<SessionRevision>,
         call: &Call,
     ) -> Result<Vec<ManifestBlock>> {
+        let started = StartedCall::new(call);
         let mut walk = ManifestWalk { revision: since, ..self.walk_manifest(id, 0, call) };
         let mut blocks = Vec::new();
-        while let Some(page) = walk.next_page().await? {
+        while let Some(page) = walk.read_page(&started.rest()).await? {
             blocks.extend(page);
         }
         Ok(blocks)
@@ -143,7 +154,7 @@ impl Sessions {
         count: Option<u32>,
         call: &Call,
     ) -> Result<(Tokens, Option<SessionRevision>)> {
-        self.uninterrupted(call, || self.read_tokens(id, (first, count), None, call)).await
+        self.uninterrupted(call, |call| async move { self.read_tokens(id, (first, count), None, &call).await }).await
     }
 
     pub(super) async fn read_tokens(
@@ -156,9 +167,11 @@ impl Sessions {
         if let Some(count) = count {
             return self.tokens_page(id, (first, count), since, call).await;
         }
+        let started = StartedCall::new(call);
         let mut all = Tokens::default();
         loop {
-            let (page, revision) = self.tokens_page(id, (first + all.ids.len() as u64, 0), since, call).await?;
+            let (page, revision) =
+                self.tokens_page(id, (first + all.ids.len() as u64, 0), since, &started.rest()).await?;
             since = revision;
             let got = page.ids.len();
             all.ids.extend(page.ids);

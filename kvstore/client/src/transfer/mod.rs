@@ -101,7 +101,9 @@ impl Namespace {
             progress.record_step(step, &mut state.tries).await?;
         }
         if !state.leases.is_empty() {
-            self.client.post(v1::ReleaseRequest { lease_ids: state.leases, ..Default::default() }, call).await;
+            self.client
+                .post(v1::ReleaseRequest { lease_ids: state.leases, ..Default::default() }, &state.tries.rest(call))
+                .await;
         }
         Ok(progress.outcomes)
     }
@@ -112,11 +114,10 @@ impl Namespace {
         state: &mut PutCall<'_, D>,
         asked: Range<usize>,
     ) -> Result<(usize, Vec<PartOutcome>)> {
-        let shared = &self.client.shared;
         let blocks = &state.put.blocks[asked.clone()];
         let buffers: Option<Vec<_>> = blocks.iter().flat_map(|p| &p.parts).map(|p| p.data.shared_slice()).collect();
         if let Some(buffers) = buffers.filter(|buffers| !buffers.is_empty()) {
-            let borrowed = shared.connection().await?;
+            let borrowed = state.tries.connection("put").await?;
             if borrowed.may_register() {
                 match self.store_from_regions(state, asked.clone(), borrowed, &buffers).await {
                     Err(e) if e.is_region_refused => {}

@@ -70,13 +70,13 @@ impl Namespace {
             while got.len() < items.len() {
                 let (rest, buffers) = (&items[got.len()..], &buffers[got.len()..]);
                 let batch = self.batch_of(buffers);
-                let answer = match shared.connection().await {
+                let answer = match tries.connection(v1::GetIntoRequest::METHOD).await {
                     Ok(borrowed) if borrowed.may_register() => {
                         let (items, buffers) = (&rest[..batch], &buffers[..batch]);
                         let slots = slots.as_deref_mut().map(|slots| (slots, got.len()));
                         match self.get_into_once(borrowed, (items, buffers), slots, lease, &tries, call).await {
                             Err(e) if e.is_region_refused => {
-                                self.fetch(items, lease, call, &mut RegionSink(buffers)).await
+                                self.fetch(items, lease, &tries.rest(call), &mut RegionSink(buffers)).await
                             }
                             answer => answer,
                         }
@@ -84,7 +84,7 @@ impl Namespace {
                     Ok(borrowed) => {
                         // The bytes are sent over the connection, as in any get.
                         borrowed.give_back_unused();
-                        fetch_striped(self, rest, buffers, lease, call).await
+                        fetch_striped(self, rest, buffers, lease, &tries.rest(call)).await
                     }
                     Err(e) => Err(e),
                 };
@@ -184,13 +184,13 @@ impl Namespace {
         let shared = &self.client.shared;
         let mut tries = shared.begin(call);
         loop {
-            let answer = match shared.connection().await {
+            let answer = match tries.connection(v1::LookupRequest::METHOD).await {
                 Ok(borrowed) if borrowed.may_map() && query.lease.is_some() => {
                     self.lookup_mapped_once(borrowed, query, &tries, call).await
                 }
                 Ok(borrowed) => {
                     borrowed.give_back_unused();
-                    let found = self.lookup(query, call).await?;
+                    let found = self.lookup(query, &tries.rest(call)).await?;
                     return Ok(MappedPrefix { found, parts: Vec::new() });
                 }
                 Err(e) => Err(e),
@@ -245,6 +245,7 @@ impl Client {
         request: impl FnOnce(Vec<v1::Scatter>, Option<v1::CancelFlag>) -> Req,
     ) -> Result<(Req::Reply, Option<OwnedFd>)> {
         let shared = &self.shared;
+        let began = Instant::now();
         let flag = match shared.cancel_flags.take(borrowed.conn().server.clone()) {
             Ok(flag) => flag,
             Err(e) => return Err(self.not_registered(borrowed, e.in_registration())),
@@ -265,7 +266,7 @@ impl Client {
             }
             Ok((named, cancel_flag))
         };
-        let (named, cancel_flag) = match naming.await {
+        let (named, cancel_flag) = match bounded(Req::METHOD, left, naming).await {
             Ok(named) => named,
             Err(e) => {
                 // The server has not seen the flag, so the next call can use it.
@@ -274,6 +275,7 @@ impl Client {
             }
         };
         let request = request(named, cancel_flag).pack();
+        let left = left.saturating_sub(began.elapsed());
         let answer = bounded(Req::METHOD, left, borrowed.conn().call(Req::METHOD, request)).await;
         let descriptor = borrowed.conn().frames().take_descriptor();
         let reuses_ids = borrowed.conn().reuses_region_ids();
@@ -324,7 +326,8 @@ impl Client {
 
     pub(crate) async fn post(&self, request: v1::ReleaseRequest, call: &Call) {
         // A failure is harmless, because leases end by themselves.
-        let Ok(mut borrowed) = self.shared.connection().await else { return };
+        let connecting = bounded(v1::ReleaseRequest::METHOD, self.shared.within(call), self.shared.connection());
+        let Ok(mut borrowed) = connecting.await else { return };
         let ctx = Some(call.to_proto(self.shared.config.liveness_timeout));
         let request = v1::ReleaseRequest { ctx, ..request }.pack();
         // The next call on this connection skips the answer.

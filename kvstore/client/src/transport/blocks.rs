@@ -256,7 +256,7 @@ impl ClientInner {
         call: &Call,
         make: impl Fn(v1::CallContext) -> Req,
     ) -> Result<Req::Reply> {
-        let mut borrowed = self.connection().await?;
+        let mut borrowed = tries.connection(Req::METHOD).await?;
         let left = tries.left(Req::METHOD)?;
         let request = make(call.to_proto(left)).pack();
         let answer = bounded(Req::METHOD, left, borrowed.conn().call(Req::METHOD, request)).await;

@@ -16,6 +16,8 @@ use crate::units::counted;
 
 /// Pause between two calls of a long restore.
 const PAUSE: Duration = Duration::from_millis(100);
+/// Shortest deadline of a call, which leaves the server time to say what it has loaded.
+const MIN_CALL: Duration = Duration::from_secs(1);
 
 /// `session restore`
 pub async fn run(server: &Server, sessions: &Sessions, args: &RestoreArgs) -> Outcome {
@@ -25,7 +27,7 @@ pub async fn run(server: &Server, sessions: &Sessions, args: &RestoreArgs) -> Ou
     let bar = Bar::new(server.out);
     let restored = loop {
         // The server limits the time of a call. Another call loads the blocks that are left.
-        let left = until.saturating_duration_since(Instant::now()).max(Duration::from_millis(1));
+        let left = until.saturating_duration_since(Instant::now()).max(MIN_CALL);
         let call = server.call.clone().within(left);
         let mut restoring = sessions.restore(id, &Restore { tier, lease: None }, &call).await?;
         while let Some(p) = restoring.progress().await? {

@@ -132,7 +132,7 @@ impl ChunkSave<'_> {
     async fn reserve(&self, asked: &Range<usize>, sizes: &[u64]) -> Result<(v1::ReserveReply, Arc<BorrowedSlots>)> {
         let shared = &self.namespace.client.shared;
         let mut slots = self.state.staged.borrower(Direction::Save);
-        let mut connection = shared.connection().await?;
+        let mut connection = self.tries.connection(METHOD).await?;
         let left = self.tries.left(METHOD)?;
         let reserve = self.namespace.reserve_request(self.put, asked, self.call.to_proto(left));
         let asking = async {

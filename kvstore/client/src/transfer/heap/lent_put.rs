@@ -129,8 +129,8 @@ impl LentPut<'_> {
             bytes <= hello.max_reserve_bytes / RESERVE_SHARE
         });
         let asked = first..first + blocks_of_call(&blocks[..fit.count()], &hello);
+        let mut connection = self.tries.connection(METHOD).await?;
         let left = self.tries.left(METHOD)?;
-        let mut connection = shared.connection().await?;
         let answer = bounded(METHOD, left, self.reserve(connection.conn(), &asked, self.call.to_proto(left))).await;
         let Some((reply, slots)) = shared.block_answered(connection, answer)? else { return Ok(None) };
         let (granted, mut outcomes, reserved) = read_reserve(&self.put.blocks[asked], reply)?;

@@ -179,8 +179,9 @@ impl<'a> HeapCall<'a> {
     async fn locate(&self, items: &[GetItem], buffers: &[MemorySlice]) -> Result<Vec<LocatedPart>> {
         const METHOD: &str = v1::LocateRequest::METHOD;
         let shared = &self.staging.namespace.client.shared;
-        let left = shared.begin(&self.staging.rest()).left(METHOD)?;
-        let mut borrowed = shared.connection().await?;
+        let tries = shared.begin(&self.staging.rest());
+        let mut borrowed = tries.connection(METHOD).await?;
+        let left = tries.left(METHOD)?;
         let get = v1::GetRequest {
             ctx: Some(self.staging.call.to_proto(left)),
             handle: self.staging.namespace.wire_handle(),

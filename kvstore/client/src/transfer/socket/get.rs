@@ -107,7 +107,7 @@ impl Namespace {
         client_verifies: bool,
     ) -> Result<()> {
         let shared = &self.client.shared;
-        let mut borrowed = shared.connection().await?;
+        let mut borrowed = tries.connection(METHOD).await?;
         let left = tries.left(METHOD)?;
         let request = v1::GetRequest {
             accepts_frames: false,

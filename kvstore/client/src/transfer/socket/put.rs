@@ -66,7 +66,7 @@ impl<D: PutData + Clone + 'static> PutCall<'_, D> {
         const METHOD: &str = "put";
         let shared = &self.namespace.client.shared;
         let blocks = &self.put.blocks[asked.clone()];
-        let mut borrowed = shared.connection().await?;
+        let mut borrowed = self.tries.connection(METHOD).await?;
         // A new connection can be to a restarted server with other limits.
         if !self.is_short(blocks) {
             borrowed.give_back_unused();

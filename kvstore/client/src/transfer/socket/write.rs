@@ -70,7 +70,7 @@ impl<D: PutData + Clone + 'static> PartWriter<'_, D> {
         Box::pin(async move {
             let shared = &self.namespace.client.shared;
             let slots = &self.slots[range];
-            let mut borrowed = shared.connection().await?;
+            let mut borrowed = self.tries.connection(METHOD).await?;
             let left = self.tries.left(METHOD)?;
             let job = WriteJob {
                 parts: slots.iter().map(|slot| (slot.reservation_id, slot.data.cloned())).collect(),

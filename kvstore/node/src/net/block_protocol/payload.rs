@@ -156,9 +156,14 @@ impl OpenWrites {
                 return Ok(end.then_some(Err(error)));
             }
         };
-        let landing = land(upload, frames, ReservationId(write.reservation_id), write.offset, payload);
+        let id = ReservationId(write.reservation_id);
         if payload > 0
-            && let Err(error) = peer.api.clients.admission.receiving(hello.tenant, landing).await?
+            && let Err(error) = peer
+                .api
+                .clients
+                .admission
+                .receiving(hello.tenant, land(upload, frames, id, write.offset, payload))
+                .await?
         {
             self.end(call);
             return Ok(Some(Err(error)));

@@ -8,7 +8,7 @@ use std::time::Instant;
 use parking_lot::Mutex;
 use rocksdb::{
     BlockBasedOptions, Cache, ColumnFamily, ColumnFamilyDescriptor, DB, DBCompressionType, DBRecoveryMode,
-    FlushOptions, Options, ReadOptions, WriteBatch, WriteBufferManager,
+    FlushOptions, Options, ReadOptions, ReadTier, WriteBatch, WriteBufferManager,
 };
 
 use super::error::{Error, Result};
@@ -79,6 +79,12 @@ impl<F: Family> Database<F> {
 impl<F: Family> Store<F> for Database<F> {
     fn get(&self, family: F, key: &[u8]) -> Result<Option<Vec<u8>>> {
         self.db.get_cf(self.handle(family), key).map_err(|e| Error::new("read a key", &e))
+    }
+
+    fn get_cached(&self, family: F, key: &[u8]) -> Option<Vec<u8>> {
+        let mut options = ReadOptions::default();
+        options.set_read_tier(ReadTier::BlockCache);
+        self.db.get_cf_opt(self.handle(family), key, &options).ok()?
     }
 
     fn write(&self, changes: &[StoreChange<F>]) -> Result<()> {
@@ -179,6 +185,19 @@ mod tests {
         })
         .unwrap();
         keys
+    }
+
+    #[test]
+    fn a_cached_read_leaves_the_disk_to_a_blocking_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let db = Database::open(dir.path()).unwrap();
+        db.write(&[StoreChange::Put(Two::One, b"a".to_vec(), b"x".to_vec())]).unwrap();
+        assert_eq!(db.get_cached(Two::One, b"a").unwrap(), b"x");
+        db.close().unwrap();
+        drop(db);
+        let db = Database::open(dir.path()).unwrap();
+        assert_eq!(db.get_cached(Two::One, b"a"), None);
+        assert_eq!(db.get(Two::One, b"a").unwrap(), db.get_cached(Two::One, b"a"));
     }
 
     #[test]

@@ -32,7 +32,7 @@ pub enum StoreChange<F> {
     DeleteRange(F, Vec<u8>, Vec<u8>),
 }
 
-/// An ordered map of bytes for each family, with one write-ahead log. All calls block.
+/// An ordered map of bytes for each family, with one write-ahead log. All calls but [`Store::get_cached`] block.
 ///
 /// After a power cut, the store has the effect of a prefix of its batches, each of them completely or not at all. The prefix
 /// includes at least all batches before the last [`Store::sync`] that returned `Ok`.
@@ -42,6 +42,11 @@ pub trait Store<F>: Send + Sync {
     /// # Errors
     /// `Io` or `Corrupt` if the store cannot read it.
     fn get(&self, family: F, key: &[u8]) -> Result<Option<Vec<u8>>>;
+
+    /// The value of a key, if it exists and can be had without reading the disk. Only [`Self::get`] can tell that it does not exist.
+    fn get_cached(&self, family: F, key: &[u8]) -> Option<Vec<u8>> {
+        self.get(family, key).ok()?
+    }
 
     /// Makes all changes in order, or none. Reads see them at once. They are durable after the next sync.
     ///

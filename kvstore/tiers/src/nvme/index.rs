@@ -79,6 +79,11 @@ impl PartIndex {
         self.0.get(IndexFamily, key).map_err(error("cannot read the nvme index"))
     }
 
+    /// As [`Store::get_cached`].
+    pub fn get_cached(&self, key: &[u8]) -> Option<Vec<u8>> {
+        self.0.get_cached(IndexFamily, key)
+    }
+
     /// Makes all changes in order, or none. Errors: as [`Store::write`].
     pub fn write(&self, batch: &[IndexChange]) -> Result<()> {
         self.0.write(batch).map_err(error("cannot write the nvme index"))

@@ -11,8 +11,7 @@ use kvkeep_core::part::{NvmePlace, PartMeta};
 use kvkeep_memory::cold_sums::cold_sums;
 
 use super::encryption::{SEAL_HEADER_BYTES, is_encrypted, read_header};
-use super::entry::IndexEntry;
-use super::entry::PartCopy;
+use super::entry::{IndexEntry, PartCopy, index_key};
 use super::header::{PartHeader, PartShape};
 use super::place::{Form, PAGE_BYTES, PlaceFields, UNIT_BYTES, tag_of};
 use super::record::{RecordHeader, largest_record};
@@ -70,7 +69,7 @@ impl NvmeCopy<'_> {
         let shared = &self.store.shared;
         // The client sees the bytes before they are verified, so the place must not have passed to another tenant.
         let _reading = ExtentReadGuard::begin(shared, PlaceFields::unpack(self.place)?)?;
-        let entry = self.store.entry(expected.handle, expected.id).ok()?.filter(|entry| entry.place == self.place)?;
+        let entry = entry_of(self.store, expected).await.ok()?.filter(|entry| entry.place == self.place)?;
         if !shared.may_be_lost(&entry) {
             return Some(self.read_once(expected, into).await?.0);
         }
@@ -260,7 +259,7 @@ impl NvmeStore {
     ///   cut, which is permitted for durability `cached`. The entry is dropped.
     /// - Otherwise the device has lost bytes: the extent is quarantined.
     async fn conclude(&self, expect: &ExpectedPart, place: NvmePlace, corruption: Option<Corruption>) -> ReadResult {
-        let entry = match self.entry(expect.handle, expect.id) {
+        let entry = match entry_of(self, expect).await {
             Ok(entry) => entry,
             Err(e) => return ReadResult::Io(e),
         };
@@ -285,6 +284,19 @@ impl NvmeStore {
             }
         }
     }
+}
+
+/// Returns the index entry of a part. One that is not in memory is read on a thread that can block: a thread of the runtime that waited
+/// for a busy disk would delay the calls of all tenants.
+async fn entry_of(store: &NvmeStore, part: &ExpectedPart) -> Result<Option<IndexEntry>> {
+    let ExpectedPart { handle, id, .. } = *part;
+    let key = index_key(handle, id);
+    if let Some(entry) = store.shared.index.get_cached(&key).and_then(|value| IndexEntry::decode(&key, &value).ok()) {
+        return Ok(Some(entry));
+    }
+    let store = store.clone();
+    let reading = tokio::task::spawn_blocking(move || store.entry(handle, id));
+    reading.await.map_err(|_| Error::new(ErrorKind::Unavailable, "the server is stopping"))?
 }
 
 /// Verifies a record that is not encrypted, and returns its part, decoded into `buffer` if necessary. `None`: it is damaged, or

@@ -34,7 +34,7 @@ def open_gpu(block_bytes: int) -> kvkeep.Gpu:
     return kvkeep.Gpu(0, staging_bytes=32 * block_bytes, chunk_bytes=2 * block_bytes)
 
 
-def _allocate(kind: str, size: int, gpu: kvkeep.Gpu | None):
+def allocate(kind: str, size: int, gpu: kvkeep.Gpu | None):
     """Returns a view of new memory, and the function that makes its slices."""
     if kind == "heap":
         heap = bytearray(size)
@@ -61,7 +61,7 @@ class Memory:
         self._layers = draw.choice([1, 2])
         self._row = block_bytes // self._layers
         self._expected = bytearray(noise(draw, BLOCKS * block_bytes))
-        self._view, self._slice = _allocate(kind, len(self._expected), gpu)
+        self._view, self._slice = allocate(kind, len(self._expected), gpu)
         self._view[:] = self._expected
 
     def buffer(self, block: int) -> kvkeep.MemorySlice:

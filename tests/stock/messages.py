@@ -48,3 +48,11 @@ def method(name: str) -> Method:
         found.client_streaming,
         found.server_streaming,
     )
+
+
+def message_class(name: str) -> type[Message]:
+    return message_factory.GetMessageClass(_pool().FindMessageTypeByName(f"kvkeep.v1.{name}"))
+
+
+def enum_name(enum: str, number: int) -> str:
+    return _pool().FindEnumTypeByName(f"kvkeep.v1.{enum}").values_by_number[number].name

@@ -6,7 +6,6 @@ The CPU time is that of the client and the server together, without the puts of 
 import argparse
 import hashlib
 import json
-import os
 import random
 import statistics
 import subprocess
@@ -20,6 +19,7 @@ from pathlib import Path
 from typing import Literal
 
 import kvkeep
+from builds import Build, add_other_build, other_and_this, server_cpu_seconds
 from linearizability.proxy import StepProxy
 from testbed.kvkeepd import Kvkeepd
 
@@ -57,8 +57,7 @@ def conversations(case: Case) -> Iterator[tuple["array[int]", list[bytes]]]:
 
 
 def cpu_seconds(server: Kvkeepd) -> float:
-    # The number of the clock that counts another process's CPU time, as clock_getcpuclockid returns it.
-    return time.process_time() + time.clock_gettime(~server.process.pid << 3 | 2)
+    return time.process_time() + server_cpu_seconds(server)
 
 
 def namespace(endpoint: str) -> kvkeep.Namespace:
@@ -104,17 +103,15 @@ def measure(case: Case, programs: Path, saves: int) -> tuple[float, float]:
         return 1000 * statistics.mean(seconds), (next(messages) - 1) / 2
 
 
-def measure_in_process(name: str, programs: Path, package: Path | None, saves: int) -> list[float]:
-    path = os.pathsep.join([str(package or ""), os.environ["PYTHONPATH"]]).lstrip(os.pathsep)
-    command = [sys.executable, __file__, str(programs), str(package), "--saves", str(saves), "--case", name]
-    done = subprocess.run(command, env=os.environ | {"PYTHONPATH": path}, stdout=subprocess.PIPE, check=True)
+def measure_in_process(name: str, build: Build, saves: int) -> list[float]:
+    command = [sys.executable, __file__, str(build.programs), str(build.package), "--saves", str(saves), "--case", name]
+    done = subprocess.run(command, env=build.environment(), stdout=subprocess.PIPE, check=True)
     return [float(value) for value in json.loads(done.stdout)]
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("programs", type=Path, help="the folder with the other build's kvkeepd")
-    parser.add_argument("package", type=Path, help="the folder with its package `kvkeep`")
+    add_other_build(parser)
     parser.add_argument("--saves", type=int, default=30, help="in each round (default: 30)")
     parser.add_argument("--rounds", type=int, default=3, help="(default: 3)")
     parser.add_argument("--case", choices=CASES, help=argparse.SUPPRESS)
@@ -122,10 +119,10 @@ def main() -> None:
     if options.case:
         print(json.dumps(measure(CASES[options.case], options.programs, options.saves)))
         return
-    builds = [(options.programs, options.package), (Path(os.environ["KVKEEP_PROGRAMS"]), None)]
+    builds = other_and_this(options)
     print(f"{'medians':36}{'CPU ms: other':>14}{'this':>8}{'ratio':>8}{'round trips: other':>20}{'this':>6}")
     for name in CASES:
-        rounds = [[measure_in_process(name, *build, options.saves) for build in builds] for _ in range(options.rounds)]
+        rounds = [[measure_in_process(name, build, options.saves) for build in builds] for _ in range(options.rounds)]
         other, this = ([statistics.median(values) for values in zip(*build)] for build in zip(*rounds))
         print(f"{name:36}{other[0]:14.2f}{this[0]:8.2f}{this[0] / other[0]:8.2f}{other[1]:20.0f}{this[1]:6.0f}")
 

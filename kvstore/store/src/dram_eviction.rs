@@ -1,24 +1,20 @@
-//! Eviction from DRAM: ahead of demand, and on demand if a put finds no free slot.
-//!
-//! If a part is on NVMe, only its DRAM copy is dropped (a demotion). If it is being written there, eviction waits for the
-//! write. Otherwise the part is lost. If NVMe or another node has the blocks after it, which are of no use without it, it is
-//! written first.
-//!
-//! If a DRAM copy is being read, dropping it frees no memory until the read ends. If it is the only copy, it is not dropped.
+//! Eviction from DRAM: ahead of demand, and on demand if a put finds no free slot. `dram_victims` drops the copies, and `dram_reclaim`
+//! passes memory on to another tenant or slot size.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use kvkeep_core::directory::{Directory, Dropped, EvictionBatch, Level, Located, VictimChoice};
-use kvkeep_core::{Digest, Error, ErrorKind, HistoryEvent, MissReason, NamespaceId, Result, SlotRef, TenantId, Tier};
+use kvkeep_core::directory::{Level, Located, VictimChoice};
+use kvkeep_core::{Digest, Error, ErrorKind, NamespaceId, Result, SlotRef, TenantId};
 use kvkeep_tiers::dram::{NoRoom, NoRoomReason, Purpose, ReclaimHint, Reserved};
 use tokio::sync::Notify;
 
 use super::clock::Clock;
 use super::config::DramSection;
+use super::dram_reclaim::{DramReclaimer, Reclaimed, SlotNeed};
+use super::dram_victims::DramVictims;
 use super::hidden_slots::HiddenSlots;
-use super::journal::PendingEvent;
 use super::quotas::{QuotaAccounts, fits, quota_error};
 use super::storage::Storage;
 use super::tasks::Tasks;
@@ -38,7 +34,8 @@ const WATERMARK_POLL: Duration = Duration::from_millis(100);
 /// Keeps DRAM free, and hands out its slots.
 pub struct DramEvictor {
     storage: Arc<Storage>,
-    clock: Arc<Clock>,
+    victims: DramVictims,
+    reclaimer: DramReclaimer,
     quotas: Arc<QuotaAccounts>,
     write_queue: Arc<WriteQueue>,
     hidden: Option<HiddenSlots>,
@@ -61,9 +58,15 @@ impl DramEvictor {
         hidden: Option<HiddenSlots>,
         config: &DramSection,
     ) -> Arc<Self> {
-        Arc::new(Self {
+        let victims = DramVictims {
             storage: Arc::clone(storage),
             clock: Arc::clone(clock),
+            write_queue: Arc::clone(write_queue),
+        };
+        Arc::new(Self {
+            storage: Arc::clone(storage),
+            reclaimer: DramReclaimer::new(victims.clone(), quotas),
+            victims,
             quotas: Arc::clone(quotas),
             write_queue: Arc::clone(write_queue),
             hidden,
@@ -156,6 +159,7 @@ impl DramEvictor {
         let mut freed = std::pin::pin!(self.storage.slot_freed.notified());
         loop {
             freed.as_mut().enable();
+            let need = SlotNeed { tenant, len, deadline, seen_reclaims: self.reclaimer.reclaims() };
             let no_room = match self.storage.arena.reserve(tenant, len, purpose) {
                 Ok(slot) => {
                     self.wake.notify_one();
@@ -170,7 +174,7 @@ impl DramEvictor {
                 continue;
             }
             let late = tokio::time::Instant::now() >= deadline;
-            if !(late && evictions >= MAX_LATE_EVICTIONS) && self.make_room(tenant, len, &no_room, &mut freed_in_vain) {
+            if !(late && evictions >= MAX_LATE_EVICTIONS) && self.make_room(&need, &no_room, &mut freed_in_vain).await {
                 (evictions, evicted) = (evictions + 1, true);
                 continue;
             }
@@ -191,165 +195,55 @@ impl DramEvictor {
 
     /// Evicts to get a free slot. `false`: nothing can be freed now, or nothing needs to be. `freed_in_vain` counts the bytes
     /// that the policy has evicted for this slot.
-    fn make_room(&self, tenant: TenantId, len: u32, no_room: &NoRoom, freed_in_vain: &mut u64) -> bool {
-        let is_freed = match no_room.hint {
-            // Free memory is being prepared.
-            None => return false,
-            Some(ReclaimHint::AnyBytes) => {
-                self.evict_dram(no_room.short_bytes.max(u64::from(len)), VictimChoice::Any) > 0
-            }
-            // The next victims belong to tenants that use more than their share. Single slots of theirs do not help this one.
-            Some(_) if self.quotas.has_dram_quota(tenant) => {
-                self.reclaim(tenant, len) || self.evict_dram(u64::from(len), VictimChoice::For(tenant)) > 0
-            }
-            // The coldest parts mostly have the right size. If not, empty the cheapest extent.
-            Some(ReclaimHint::SameSize) => {
-                // If they are in the files of others, a small tenant could evict the whole cache before it reaches a part of its own.
-                if *freed_in_vain >= no_room.short_bytes {
-                    if self.reclaim(tenant, len) {
-                        return true;
-                    }
-                    *freed_in_vain = 0;
+    async fn make_room(&self, need: &SlotNeed, no_room: &NoRoom, freed_in_vain: &mut u64) -> bool {
+        let SlotNeed { tenant, len, .. } = *need;
+        // Free memory is being prepared.
+        let Some(hint) = no_room.hint else { return false };
+        let evict = |choice| self.victims.evict_dram(u64::from(len), choice);
+        let has_quota = self.quotas.has_dram_quota(tenant);
+        match hint {
+            ReclaimHint::AnyBytes => {
+                if self.victims.evict_dram(no_room.short_bytes.max(u64::from(len)), VictimChoice::Any) > 0 {
+                    return true;
                 }
-                let freed = self.evict_dram(u64::from(len), VictimChoice::Any);
+                if !has_quota {
+                    return evict(VictimChoice::For(tenant)) > 0;
+                }
+            }
+            // The coldest parts mostly have the right tenant and size. With a quota, they belong to tenants that use more than their share.
+            ReclaimHint::SameSize if !has_quota && *freed_in_vain < no_room.short_bytes => {
+                let freed = evict(VictimChoice::Any);
                 *freed_in_vain += freed;
-                freed > 0 || self.reclaim(tenant, len)
-            }
-            Some(ReclaimHint::OtherSizes) => {
-                self.reclaim(tenant, len) || self.evict_dram(u64::from(len), VictimChoice::Any) > 0
-            }
-        };
-        // If nothing can be evicted of those who exceed their share, the tenant loses blocks of its own.
-        is_freed || self.evict_dram(u64::from(len), VictimChoice::For(tenant)) > 0
-    }
-
-    /// Empties the extent or file with the fewest bytes in use. `false`: none of its parts could be dropped.
-    fn reclaim(&self, tenant: TenantId, len: u32) -> bool {
-        let mut freed = false;
-        for (slot, id) in self.storage.arena.reclaim_candidates(tenant, len, &self.quotas.within_dram_quota()) {
-            let found = self.storage.locate(&id);
-            // If the directory does not have a part, it is being stored or removed.
-            let Some(found) = found.filter(|f| f.slot == Some(slot)) else { continue };
-            let read = self.storage.arena.is_pinned(slot);
-            if self.may_drop(&found, true) {
-                freed |= self.drop_dram(&found) && !read;
-            } else if self.write_queue.is_dirty(&found.id, found.version) {
-                self.write_queue.hurry();
-            }
-        }
-        freed
-    }
-
-    /// Whether a part may be dropped from DRAM. If NVMe has it, it may, even if it is leased, unless a client reads it in
-    /// place under the lease. (After the lease it may, because its memory is then kept: see `mapped_slots`.) If NVMe does not have
-    /// it, it may be dropped only if it is not leased, not read, and not to be written. `reads`: consider reads.
-    fn may_drop(&self, part: &Located, reads: bool) -> bool {
-        let read = || reads && part.slot.is_some_and(|slot| self.storage.arena.is_pinned(slot));
-        match (part.place.is_some(), part.leased) {
-            (true, false) => true,
-            (true, true) => !read(),
-            (false, true) => false,
-            (false, false) => !self.write_queue.is_dirty(&part.id, part.version) && !read(),
-        }
-    }
-
-    /// Frees at least `bytes` of DRAM, or as much as a slice of victims has. Returns how many. `InTurn` also waits for a victim that is
-    /// being written to NVMe: the end of the write, or of a lease, wakes the evictor.
-    fn evict_dram(&self, bytes: u64, choice: VictimChoice) -> u64 {
-        let mut freed = 0;
-        let mut demoted = 0;
-        for _ in 0..VICTIMS_PER_SLICE {
-            if freed >= bytes || demoted >= SLICE_KEYS {
-                break;
-            }
-            let batch = self.demote(bytes - freed, choice);
-            (freed, demoted) = (freed + batch.bytes, demoted + batch.parts.len());
-            let Some(victim) = batch.undecided else { break };
-            if victim.continues_below {
-                self.write_queue.write_later(&self.storage.arena, &victim.parts, true);
-            }
-            let is_dirty = |p: &Located| p.place.is_none() && self.write_queue.is_dirty(&p.id, p.version);
-            if victim.parts.iter().any(is_dirty) {
-                self.write_queue.hurry();
-                if choice == VictimChoice::InTurn {
-                    break;
+                if freed > 0 {
+                    return true;
                 }
             }
-            if !victim.parts.iter().all(|part| self.may_drop(part, true)) {
-                self.storage.directory.lock().eviction_mut().defer(&victim.digest, Level::Upper);
-                continue;
-            }
-            let dropped = victim.parts.iter().filter(|part| self.drop_dram(part));
-            freed += dropped.map(|part| u64::from(part.len)).sum::<u64>();
+            ReclaimHint::SameSize | ReclaimHint::UnusedSlots | ReclaimHint::OtherSizes => {}
         }
-        freed
-    }
-
-    /// Most victims are on NVMe and not leased. The directory alone decides about those, so they share one lock.
-    fn demote(&self, bytes: u64, choice: VictimChoice) -> EvictionBatch {
-        let mut batch = EvictionBatch::new(Level::Upper, bytes);
-        let now = self.clock.policy();
-        let mut directory = self.storage.directory.lock();
-        directory.eviction_mut().evict(&mut batch, choice, now);
-        let mut journal = self.storage.journal.take_over(directory);
-        let dropped = Vec::from_iter(batch.parts.iter().filter_map(|(part, worth)| {
-            Some((part.slot?, journal.record(&part.id.digest, HistoryEvent::Demoted, None, Tier::Nvme, *worth)))
-        }));
-        drop(journal);
-        self.storage.counters.demoted_parts.add(dropped.len() as u64);
-        dropped.into_iter().for_each(|(slot, pending)| self.free(slot, pending));
-        batch
-    }
-
-    /// Drops a copy, unless it was removed or must stay now: the lock of the directory was released after the victim was
-    /// chosen.
-    fn drop_dram(&self, part: &Located) -> bool {
-        let id = part.id;
-        let now = self.clock.policy();
-        let mut directory = self.storage.directory.lock();
-        if !directory.locate(&id.digest, id.group, id.rank).is_some_and(|found| self.may_drop(&found, false)) {
-            return false;
+        let reclaimed = self.reclaimer.reclaim(need).await;
+        match reclaimed {
+            Reclaimed::Progress => return true,
+            Reclaimed::NotYet => return false,
+            Reclaimed::Blocked | Reclaimed::NoCandidate => {}
         }
-        let worth = directory.eviction().index_value(&id.digest, now);
-        let Some((slot, pending)) = self.take_out(&mut directory, part, worth) else { return false };
-        drop(directory);
-        self.free(slot, pending);
-        true
-    }
-
-    /// Removes a copy from the directory. The caller passes the result to [`Self::free`] after it has released the lock.
-    fn take_out(
-        &self,
-        directory: &mut Directory,
-        part: &Located,
-        worth: Option<f32>,
-    ) -> Option<(SlotRef, PendingEvent)> {
-        let slot = part.slot?;
-        let (counter, what, why, tier) = match directory.drop_slot(&part.id, slot, MissReason::Evicted) {
-            Dropped::None => return None,
-            Dropped::StillOnLower | Dropped::StillOnUpper => {
-                (&self.storage.counters.demoted_parts, HistoryEvent::Demoted, None, Tier::Nvme)
-            }
-            Dropped::PartGone | Dropped::BlockGone => {
-                (&self.storage.counters.evicted_parts, HistoryEvent::Evicted, Some(MissReason::Evicted), Tier::Dram)
-            }
-        };
-        counter.one();
-        Some((slot, self.storage.journal.record(&part.id.digest, what, why, tier, worth)))
-    }
-
-    fn free(&self, slot: SlotRef, pending: PendingEvent) {
-        let meta = self.storage.arena.pin(slot).and_then(|p| p.meta().ok());
-        self.storage.arena.free(slot);
-        if let Some(meta) = meta {
-            pending.publish(&meta);
+        if has_quota {
+            return self.quotas.revoke_excess_leases(tenant, Level::Upper) || evict(VictimChoice::For(tenant)) > 0;
         }
-        self.storage.slot_freed.notify_waiters();
+        // Single slots of others do not help, and a small tenant could evict the whole cache before it reaches a part of its own.
+        if reclaimed == Reclaimed::Blocked {
+            return self.reclaimer.free_slot_of(tenant, len);
+        }
+        if no_room.short_bytes < self.storage.arena.config().file_bytes() && self.reclaimer.free_slot_of(tenant, len) {
+            return true;
+        }
+        *freed_in_vain = 0;
+        // If nothing can be evicted of those who exceed their share, the tenant loses blocks of its own.
+        evict(VictimChoice::Any) > 0 || evict(VictimChoice::For(tenant)) > 0
     }
 
     /// Drops a DRAM copy, unless a client reads it.
     pub(super) fn drop_unread(&self, part: &Located) -> bool {
-        part.slot.is_some_and(|slot| !self.storage.arena.is_pinned(slot)) && self.drop_dram(part)
+        self.victims.drop_unread(part)
     }
 
     /// Keeps free DRAM between the watermarks. Woken by puts and at a regular interval.
@@ -379,7 +273,7 @@ impl DramEvictor {
             // Set this before the search, so that an obstacle that ends during the search is not missed.
             self.below_watermark.store(true, Ordering::Release);
             while wanted > 0 {
-                let freed = self.evict_dram(wanted, choice);
+                let freed = self.victims.evict_dram(wanted, choice);
                 if freed == 0 {
                     break;
                 }
@@ -442,7 +336,7 @@ impl DramEvictor {
     /// `None`: the bytes fit.
     pub(super) fn evict_own_dram(&self, tenant: TenantId, len: u32) -> Option<bool> {
         let (used, quota) = self.quotas.exceeded(tenant, Level::Upper, len)?;
-        let freed = self.evict_dram(used + u64::from(len) - quota, VictimChoice::For(tenant));
+        let freed = self.victims.evict_dram(used + u64::from(len) - quota, VictimChoice::For(tenant));
         self.quotas.count_evicted(tenant, Level::Upper, freed);
         Some(freed > 0)
     }

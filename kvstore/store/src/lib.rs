@@ -14,12 +14,13 @@
 //! | `WriteBehind` | writes the parts of the `WriteQueue` to NVMe |
 //! | `Prefetcher`, `WarmSet` | load parts into DRAM before a get asks for them |
 //! | `Scrubber`, `IndexChecker` | verify the copies in both tiers, and the NVMe index; `drives` notices a lost drive |
-//! | `Maintenance` | ends expired leases and reservations, and folds cold blocks |
+//! | `Maintenance` | ends expired leases and reservations, notices stalled writers, and folds cold blocks |
 //! | `QuotaEnforcer` | brings tenants back within their quotas |
 //! | `PolicyLearner` | fits the eviction policy, and saves what it has learned |
 //! | `NvmeWriter`, `Promoter` | copy one part from DRAM to NVMe, and back |
 //! | `Promises`, `Leases` | keep blocks from being evicted |
 //! | `DramEvictor`, `NvmeEvictor` | free space in their tier, and enforce quotas there |
+//! | `DramReclaimer`, `DramVictims` | pass memory on to another tenant or slot size, and drop single copies from DRAM |
 //! | `Remover` | removes blocks that were deleted, have expired or have old weights |
 //! | `QuotaAccounts`, `DurableSpace`, `WriteQueue`, `Claims`, `Compression` | state and decisions that several of the above share |
 //! | `Inventory`, `BlockRetention`, `SharedEviction` | use the directory for the rest of the node, which cannot lock it |
@@ -34,6 +35,7 @@
 //! This crate does not depend on protocols, raft or sessions. Callers pass their identity and the known namespaces.
 
 mod claims;
+mod client_shares;
 pub mod clock;
 pub mod clock_record;
 pub mod commit;
@@ -44,6 +46,8 @@ pub mod counters;
 pub mod directory_lock;
 mod dram_eviction;
 pub mod dram_hold;
+mod dram_reclaim;
+mod dram_victims;
 mod drives;
 mod durable_space;
 pub mod failpoint;
@@ -100,13 +104,14 @@ mod warm_set;
 mod write_behind;
 mod write_pacing;
 mod write_queue;
+pub mod writer;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use kvkeep_core::{DigestKey, InstanceId};
+use kvkeep_turns::FairQueue;
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use clock::Clock;
@@ -141,11 +146,11 @@ pub struct BlockStore {
     secret: DigestKey,
     reservations: Arc<Mutex<Reservations>>,
     mapped: Arc<mapped_slots::Mapped>,
-    lent_bytes: AtomicU64,
+    lent: Mutex<client_shares::ClientShares>,
     unsaved: Arc<unsaved_promises::Unsaved>,
     dram_refused: usage::RefusedBytes,
     /// Admits one [`dram_hold::DramHold`] at a time.
-    hold_turn: Semaphore,
+    hold_turn: Arc<FairQueue>,
     first_hit_ms: AtomicU64,
 
     storage: Arc<storage::Storage>,
@@ -219,11 +224,7 @@ impl BlockStore {
     pub fn end_instance(&self, instance: InstanceId) {
         while self.storage.directory.lock().leases_mut().end_instance(instance, SLICE_KEYS) {}
         self.mapped.end_instance(instance);
-        let mut reservations = 0;
-        while let ended @ 1.. = self.reservations.lock().end_instance(instance, SLICE_KEYS) {
-            reservations += ended;
-        }
-        self.counters.reservations_abandoned.add(reservations as u64);
+        let reservations = writer::abandon_all(self, instance, None);
         tracing::debug!(%instance, reservations, "instance ended");
         self.storage.slot_freed.notify_waiters();
     }

@@ -114,7 +114,8 @@ impl BlockStore {
         })
     }
 
-    /// Takes or extends a lease over the stored blocks among these. Returns a status per block.
+    /// Takes or extends a lease over the stored blocks among these. Returns a status per block: `Throttled` if it is stored, but
+    /// the quotas of other tenants leave no space to lease it.
     pub fn lease(
         &self,
         caller: Caller,
@@ -125,8 +126,16 @@ impl BlockStore {
         info: &RequestInfo,
     ) -> Result<(Option<HeldLease>, Vec<PartStatus>)> {
         let (granted, held) = self.leases.lease_slices(&ask(caller, request, handle, ttl), digests, info)?;
-        let status = |held| if held { PartStatus::Hit } else { PartStatus::Miss };
-        Ok((granted.and_then(|id| Some((id, self.leases.left_of(id)?))), held.into_iter().map(status).collect()))
+        let is_stored = |digest| self.storage.directory.read().parts(digest).next().is_some();
+        let status = |(held, digest)| match held {
+            true => PartStatus::Hit,
+            false if granted.is_some() && is_stored(digest) => PartStatus::Throttled,
+            false => PartStatus::Miss,
+        };
+        Ok((
+            granted.and_then(|id| Some((id, self.leases.left_of(id)?))),
+            held.into_iter().zip(digests).map(status).collect(),
+        ))
     }
 
     /// Leases the blocks that a reserve found present until the append that uses them has ended. This counts as an access,

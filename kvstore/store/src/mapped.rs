@@ -156,9 +156,9 @@ impl BlockStore {
             let found = match w.found {
                 None => miss(MissReason::Removed),
                 Some(Located { slot: None, .. }) => Err((PartStatus::Loading, MissReason::Pending)),
-                Some(found) => match pinned.next().flatten() {
-                    // The part was just evicted, or its slot has another part.
-                    None => miss(MissReason::Evicted),
+                Some(found) => match pinned.next().flatten().filter(|(pin, _)| self.storage.may_lend(pin.slot())) {
+                    // The part has just left its slot, or its file must stay available for a quota. A get still finds it.
+                    None => Err((PartStatus::Loading, MissReason::Pending)),
                     Some((pin, site)) => match sums.then(|| pin.meta().map(|meta| meta.sums)).transpose() {
                         Err(_) => miss(MissReason::Quarantined),
                         Ok(sums) => {

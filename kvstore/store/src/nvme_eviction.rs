@@ -2,10 +2,10 @@
 //! evicts `durable` parts.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
-use kvkeep_core::directory::{EvictionBatch, Level, Located, VictimChoice};
-use kvkeep_core::{ErrorKind, HistoryEvent, MissReason, Result, TenantId, Tier};
+use kvkeep_core::directory::{Directory, EvictionBatch, Level, Located, VictimChoice};
+use kvkeep_core::{ErrorKind, HistoryEvent, Instant, MissReason, Result, TenantId, Tier};
 
 use super::clock::Clock;
 use super::quotas::{QuotaAccounts, fits, quota_error};
@@ -48,6 +48,8 @@ pub(super) struct NvmeEvictor {
     turn: tokio::sync::Mutex<()>,
     made: AtomicU64,
     gap_bytes: AtomicU64,
+    /// Where the search for prefixes to cut continues.
+    cut_cursor: AtomicU32,
 }
 
 impl NvmeEvictor {
@@ -67,6 +69,7 @@ impl NvmeEvictor {
             turn: tokio::sync::Mutex::default(),
             made: AtomicU64::new(0),
             gap_bytes: AtomicU64::new(0),
+            cut_cursor: AtomicU32::new(0),
         })
     }
 
@@ -92,6 +95,7 @@ impl NvmeEvictor {
         let bytes = nvme_batch(self.nvme_bytes).max(u64::from(len));
         // If nothing can be evicted of those who exceed their share, the tenant loses blocks of its own.
         if self.evict_nvme(VictimChoice::Any, bytes).await == 0
+            && self.free_quota(tenant, bytes).await == 0
             && self.evict_nvme(VictimChoice::For(tenant), u64::from(len)).await == 0
         {
             return MadeRoom::None;
@@ -100,12 +104,44 @@ impl NvmeEvictor {
         MadeRoom::Here
     }
 
+    /// Frees space for the owner of a quota although the policy has no victim among the tenants that exceed their share. Returns how much.
+    async fn free_quota(&self, tenant: TenantId, bytes: u64) -> u64 {
+        if self.quotas.quota(tenant, Level::Lower).is_none() {
+            return 0;
+        }
+        if self.quotas.revoke_excess_leases(tenant, Level::Lower) {
+            let freed = self.evict_nvme(VictimChoice::Any, bytes).await;
+            if freed > 0 {
+                return freed;
+            }
+        }
+        // The first round may begin in the middle of the directory.
+        let mut cursor = self.cut_cursor.load(Ordering::Relaxed);
+        let mut rounds = if cursor == 0 { 1 } else { 2 };
+        while rounds > 0 {
+            let (freed, dropped) = self.take_victims(1, |directory, batch, now| {
+                cursor = directory.eviction_mut().cut_kept_prefixes(batch, cursor, now).unwrap_or(0);
+            });
+            if freed > 0 {
+                self.cut_cursor.store(cursor, Ordering::Relaxed);
+                self.remover.evict_copies(dropped).await;
+                return freed + self.evict_nvme(VictimChoice::Any, bytes.saturating_sub(freed)).await;
+            }
+            rounds -= u32::from(cursor == 0);
+            tokio::task::yield_now().await;
+        }
+        self.cut_cursor.store(0, Ordering::Relaxed);
+        0
+    }
+
     /// Frees at least `bytes` of NVMe, or as much as possible. Returns how many.
     async fn evict_nvme(&self, choice: VictimChoice, bytes: u64) -> u64 {
         let mut freed = 0;
         let mut dropped = Vec::new();
         while freed < bytes && dropped.len() < NVME_EVICT_PARTS {
-            let (more_bytes, more) = self.take_victims(choice, bytes - freed);
+            let (more_bytes, more) = self.take_victims(bytes - freed, |directory, batch, now| {
+                directory.eviction_mut().evict(batch, choice, now)
+            });
             if more.is_empty() {
                 break;
             }
@@ -117,11 +153,15 @@ impl NvmeEvictor {
     }
 
     /// Removes the copies of a slice of victims from the directory, under one lock.
-    fn take_victims(&self, choice: VictimChoice, bytes: u64) -> (u64, Vec<DroppedPart>) {
+    fn take_victims(
+        &self,
+        bytes: u64,
+        evict: impl FnOnce(&mut Directory, &mut EvictionBatch, Instant),
+    ) -> (u64, Vec<DroppedPart>) {
         let mut batch = EvictionBatch::new(Level::Lower, bytes);
         let now = self.clock.policy();
         let mut directory = self.storage.directory.lock();
-        directory.eviction_mut().evict(&mut batch, choice, now);
+        evict(&mut directory, &mut batch, now);
         let mut journal = self.storage.journal.take_over(directory);
         let dropped = Vec::from_iter(batch.parts.into_iter().map(|(part, worth)| {
             let what = HistoryEvent::Evicted;

@@ -140,7 +140,7 @@ impl NvmeWriter {
                 }
                 Admission::Full => {}
                 Admission::Yes | Admission::OverBudget => {
-                    let Some(part) = self.storage.arena.pin(slot) else {
+                    let Some(part) = self.storage.pin_copy(&meta.id, meta.version, slot) else {
                         return Err(Error::new(
                             ErrorKind::Expired,
                             "the part was dropped from DRAM before it was written",
@@ -210,8 +210,9 @@ impl NvmeWriter {
     /// Writes a part ahead of its turn in the queue, and returns its copy. `None`: it was evicted.
     async fn write_now(&self, id: PartId) -> Result<Option<PartCopy>> {
         let (claim, found) = self.claims.claim(id).await;
-        if let Some(slot) = found.filter(|found| found.place.is_none()).and_then(|found| found.slot)
-            && let Some(pinned) = self.storage.arena.pin(slot)
+        if let Some(found) = found.filter(|found| found.place.is_none())
+            && let Some(slot) = found.slot
+            && let Some(pinned) = self.storage.pin_copy(&id, found.version, slot)
         {
             self.write_down(&claim, &pinned.meta()?, slot, WriteGoal::Kept).await?;
         }
@@ -279,7 +280,7 @@ impl NvmeWriter {
         }
         let slot = found.slot.ok_or_else(gone)?;
         // The only copy of a part is not evicted while it is pinned.
-        let pinned = self.storage.arena.pin(slot).ok_or_else(gone)?;
+        let pinned = self.storage.pin_copy(&id, found.version, slot).ok_or_else(gone)?;
         self.write_down(&claim, &pinned.meta()?.promised(promise), slot, WriteGoal::Durable).await
     }
 }

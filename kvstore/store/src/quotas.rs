@@ -20,6 +20,12 @@ use super::{NO_ROOM_RETRY, SLICE_KEYS};
 
 /// How long a full quota is reported.
 const REPORT_FULL: Duration = Duration::from_secs(300);
+/// Quotas can count on this part of a tier. The rest is kept free, or taken by tables and headers.
+const USABLE_PERCENT: u64 = 85;
+
+fn usable(bytes: u64) -> u64 {
+    bytes / 100 * USABLE_PERCENT
+}
 
 /// A tenant with a quota. The arrays have the values for DRAM and for NVMe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,6 +59,12 @@ impl QuotaAccounts {
         quotas: &[TenantQuota],
         nvme_bytes: u64,
     ) -> Arc<Self> {
+        // DRAM changes hands in whole files, so leased blocks may keep almost one file more than they fill.
+        let arena = storage.arena.config();
+        let dram_bytes = usable(arena.capacity_bytes).saturating_sub(arena.file_bytes()).max(1);
+        let lower_bytes = if storage.nvme.is_some() { usable(nvme_bytes) } else { 0 };
+        storage.directory.lock().leases_mut().set_capacity([dram_bytes, lower_bytes]);
+        limit_lending(storage, quotas);
         Arc::new(Self {
             storage: Arc::clone(storage),
             reservations: Arc::clone(reservations),
@@ -65,6 +77,7 @@ impl QuotaAccounts {
 
     /// Takes over the quotas of all tenants. Only one call may run at a time.
     pub(super) async fn set(&self, quotas: &[TenantQuota], stopping: &CancellationToken) {
+        limit_lending(&self.storage, quotas);
         loop {
             let is_complete = self.storage.directory.lock().quotas_mut().set_quotas(quotas);
             self.any.store(true, Ordering::Relaxed);
@@ -155,6 +168,16 @@ impl QuotaAccounts {
         own.chain([(None, quotas.common_durable_bytes(), quotas.common_share(Level::Lower, capacity))]).collect()
     }
 
+    /// Sets the bytes that the tenants without a quota have pinned in DRAM and on NVMe, which their leases cannot use.
+    pub fn set_common_pinned_bytes(&self, bytes: [u64; 2]) {
+        self.storage.directory.lock().leases_mut().set_pinned_bytes(bytes);
+    }
+
+    /// Takes back the space of a tenant's quota from leases that were granted when it was not needed for quotas. `false`: there are none.
+    pub(super) fn revoke_excess_leases(&self, tenant: TenantId, level: Level) -> bool {
+        self.quota(tenant, level).is_some() && self.storage.directory.lock().leases_mut().revoke_excess(level)
+    }
+
     pub(super) fn count_evicted(&self, tenant: TenantId, level: Level, bytes: u64) {
         if bytes > 0 {
             self.evicted.lock().entry(tenant).or_default()[level as usize] += bytes;
@@ -165,6 +188,14 @@ impl QuotaAccounts {
     pub(super) fn note_refused(&self, tenant: TenantId) {
         self.refused.lock().insert(tenant, Instant::now());
     }
+}
+
+/// Confines the slots that clients use in place to the files that these quotas leave.
+fn limit_lending(storage: &Storage, quotas: &[TenantQuota]) {
+    let in_dram = || quotas.iter().filter_map(|quota| Some((quota.tenant, quota.bytes[Level::Upper as usize]?)));
+    let left =
+        in_dram().map(|(_, bytes)| bytes).fold(usable(storage.arena.config().capacity_bytes), u64::saturating_sub);
+    storage.lending.set(&storage.arena, in_dram().map(|(tenant, _)| tenant).collect(), left);
 }
 
 pub(super) fn fits(len: u32, quota: u64) -> Result<()> {

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use kvkeep_core::directory::{Directory, Located};
-use kvkeep_core::{Digest, Handle, Key, MissReason, NvmePlace, PartId, PartMeta, PartStatus, SlotRef, Tier};
-use kvkeep_tiers::dram::Arena;
+use kvkeep_core::{Digest, Handle, Key, MissReason, NvmePlace, PartId, PartMeta, PartStatus, SlotRef, Tier, Version};
+use kvkeep_tiers::dram::{Arena, LendingLimit, Pinned};
 use kvkeep_tiers::io::IoBuf;
 use kvkeep_tiers::nvme::source::{Corruption, ExpectedPart, ReadResult};
 use kvkeep_tiers::nvme::{IndexEntry, NvmeStore, PartCopy, padded};
@@ -19,6 +19,7 @@ use super::read_coalescing::ReadOutcome;
 pub(super) struct Storage {
     pub(super) directory: DirectoryLock,
     pub(super) arena: Arena,
+    pub(super) lending: LendingLimit,
     pub(super) nvme: Option<NvmeStore>,
     /// Wakes puts and reads that wait for a slot: memory was freed, or may have been.
     pub(super) slot_freed: Notify,
@@ -38,6 +39,7 @@ impl Storage {
         Arc::new(Self {
             directory: DirectoryLock::new(directory),
             arena,
+            lending: LendingLimit::default(),
             nvme,
             slot_freed: Notify::new(),
             journal: Arc::new(journal),
@@ -49,6 +51,21 @@ impl Storage {
     #[track_caller]
     pub(super) fn locate(&self, id: &PartId) -> Option<Located> {
         self.directory.read().locate(&id.digest, id.group, id.rank)
+    }
+
+    /// Pins the DRAM copy of a part that was in `slot`, and may have moved since. `None`: it was dropped.
+    pub(super) fn pin_copy(&self, id: &PartId, version: Version, slot: SlotRef) -> Option<Pinned> {
+        self.arena.pin(slot).or_else(|| {
+            // Nothing moves while the directory is locked.
+            let directory = self.directory.read();
+            let found = directory.locate(&id.digest, id.group, id.rank).filter(|found| found.version == version)?;
+            self.arena.pin(found.slot?)
+        })
+    }
+
+    /// Whether a client may read or write a pinned or reserved slot in place, where nobody can take it back.
+    pub(super) fn may_lend(&self, slot: SlotRef) -> bool {
+        self.lending.allows(&self.arena, slot)
     }
 
     /// The parts of a block, with their locations.

@@ -3,7 +3,7 @@
 use std::ops::Deref;
 use std::time::Duration;
 
-use crate::error::Result;
+use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{Digest, InstanceId, Instant, LeaseId, RequestId};
 use crate::types::RequestInfo;
 
@@ -15,7 +15,7 @@ impl DirectoryLeases<&mut Directory> {
     /// Leases the blocks of `digests` that have at least one stored part. They are added to the lease that `ask` identifies,
     /// and each new block in it counts as accessed. `now` is on the clock of leases, `accessed` on the clock of the policy.
     /// Returns the lease (`None`: no block is stored, and there was no such lease) and, per digest, whether it is leased
-    /// now.
+    /// now. If the quotas of other tenants leave too little space, only the first blocks are leased.
     ///
     /// # Errors
     /// `Throttled` or `TooLarge` with the limit, and no block is leased; `Expired` for a lease at the end of its longest
@@ -32,7 +32,9 @@ impl DirectoryLeases<&mut Directory> {
         let here = digests.iter().map(|d| self.0.slab.open(d).filter(|id| !self.0.slab[*id].parts.is_empty()));
         let here: Vec<Option<EntryId>> = here.collect();
         let mut fresh = Vec::new();
-        if let Err(e) = self.hold(lease, here.iter().flatten().copied(), &mut fresh) {
+        let stored = || here.iter().flatten().copied();
+        let leasable = self.leasable(stored());
+        if let Err(e) = self.hold(lease, stored().take(leasable), &mut fresh) {
             self.unhold(lease, fresh);
             self.end_if_empty(lease, new);
             return Err(e);
@@ -42,6 +44,10 @@ impl DirectoryLeases<&mut Directory> {
             if !ask.counted.is_some_and(|other| self.0.leases.covers(other, id)) {
                 self.0.eviction_mut().access_entry(id, info, accessed);
             }
+        }
+        if leasable < usize::MAX {
+            let is_held = |id: &Option<EntryId>| id.is_some_and(|id| self.0.leases.covers(lease, id));
+            return Ok((Some(lease), here.iter().map(is_held).collect()));
         }
         let empty = self.end_if_empty(lease, new);
         Ok(((!empty).then_some(lease), here.iter().map(Option::is_some).collect()))
@@ -126,6 +132,7 @@ impl DirectoryLeases<&mut Directory> {
             e.leases += 1;
             if e.leases == 1 {
                 self.0.leased += 1;
+                self.charge(*id);
                 self.0.eviction_mut().refresh_spare(*id);
             }
         }
@@ -153,6 +160,7 @@ impl DirectoryLeases<&mut Directory> {
             return;
         }
         self.0.leased -= 1;
+        self.0.lease_budget.refund(id);
         if self.0.slab[id].parts.is_empty() {
             self.0.release_entry(id);
             return;
@@ -168,10 +176,17 @@ impl DirectoryLeases<&mut Directory> {
     /// Leases blocks while another node copies them. This does not count as an access, because nobody uses them.
     ///
     /// # Errors
-    /// As [`DirectoryLeases::lease`].
+    /// As [`DirectoryLeases::lease`], and `Throttled` if not all of them can be leased.
     pub fn lease_for_copy(&mut self, ask: &LeaseRequest, digests: &[Digest], now: Instant) -> Result<LeaseId> {
         let (lease, new) = self.open_lease(ask, now)?;
         let stored: Vec<EntryId> = digests.iter().filter_map(|digest| self.0.slab.open(digest)).collect();
+        if self.leasable(stored.iter().copied()) < stored.len() {
+            self.end_if_empty(lease, new);
+            return Err(Error::new(
+                ErrorKind::Throttled,
+                "leases fill the space that the quotas of other tenants leave",
+            ));
+        }
         let mut fresh = Vec::new();
         if let Err(e) = self.hold(lease, stored.into_iter(), &mut fresh) {
             self.unhold(lease, fresh);

@@ -17,7 +17,8 @@
 //!  ├ prefix_lookup.rs    lookup of the longest cached prefix, with a lease
 //!  └ maintenance.rs      old weights, views, totals
 //! leasing.rs             DirectoryLeases: leases over blocks
-//!  └ lease_table.rs      leases, by id, request and instance
+//!  ├ lease_table.rs      leases, by id, request and instance
+//!  └ lease_budget.rs     keeps leases out of the quotas of other tenants
 //! promises.rs            DirectoryPromises: promises for a block, and when they end
 //!  ├ sessions.rs         pins, and whether a manifest can refer to a block
 //!  └ garbage.rs          garbage collection of durable blocks that no manifest refers to
@@ -47,6 +48,7 @@ mod coldest;
 mod entry;
 mod folding;
 mod garbage;
+mod lease_budget;
 mod lease_table;
 mod leasing;
 mod list;
@@ -109,6 +111,7 @@ pub use shared_changes::UncountedCopy;
 pub use victims::{EvictionBatch, Victim, VictimChoice};
 
 use entry::{DirectoryEntry, EntryId, MAX_ENTRIES, ORDERS, ParentLink};
+use lease_budget::LeaseBudget;
 use lease_table::{LeaseTable, ReleasedLease};
 use list::{LinkKind, List};
 use namespace_layout::{LayoutId, NamespaceLayouts};
@@ -220,6 +223,7 @@ pub struct Directory {
     quotas: Quotas,
     policy: Box<dyn Policy>,
     leases: LeaseTable,
+    lease_budget: LeaseBudget,
     /// Blocks of large leases that have ended. They still count as leased.
     released: VecDeque<ReleasedLease>,
     /// Blocks with at least one lease.
@@ -264,6 +268,7 @@ impl Directory {
                 PolicyKind::Lru => Box::new(Lru::new()),
             },
             leases: LeaseTable::new(limits.leases),
+            lease_budget: LeaseBudget::new(),
             released: VecDeque::new(),
             leased: 0,
             spare: (0..ORDERS).map(|_| Level::BOTH.map(|level| List::new(LinkKind::Spare(level)))).collect(),

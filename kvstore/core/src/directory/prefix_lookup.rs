@@ -10,7 +10,7 @@
 //!
 //! With a lease, the hits of each slice are leased under the same lock, so that they cannot be evicted before the lookup
 //! ends. `settle` releases the blocks that the boundary does not need. Without a lease, a lookup does not count as an access
-//! and promises nothing.
+//! and promises nothing. A lease that reaches [its budget](super::lease_budget) covers only the first hits, and may be empty.
 
 use crate::error::Result;
 use crate::ids::{Digest, Instant, LeaseId};
@@ -48,6 +48,8 @@ pub struct LookupOutcome {
     pub lease: Option<LeaseId>,
     /// Number of blocks that this lookup added to the lease.
     pub leased_blocks: u32,
+    /// The lease lacks some hits, because their space belongs to the quotas of other tenants.
+    pub is_lease_limited: bool,
 }
 
 /// The state of the lease during the lookup.
@@ -58,6 +60,7 @@ struct LeaseProgress {
     /// Blocks that this lookup has added and not settled yet: index in the prefix, and entry.
     fresh: Vec<(u32, EntryId)>,
     kept: u32,
+    is_limited: bool,
 }
 
 /// A lookup of one prefix. See the module.
@@ -74,7 +77,7 @@ impl PrefixLookup {
         Self {
             boundary: Boundary::new(layout),
             detail: want_statuses.then(|| (Vec::with_capacity(keys), Vec::with_capacity(keys))),
-            leasing: lease.map(|ask| LeaseProgress { ask, lease: None, fresh: Vec::new(), kept: 0 }),
+            leasing: lease.map(|ask| LeaseProgress { ask, lease: None, fresh: Vec::new(), kept: 0, is_limited: false }),
         }
     }
 
@@ -138,7 +141,9 @@ impl PrefixLookup {
         }
         for _ in 0..SLICE {
             let Some((index, id)) = leasing.fresh.pop() else { break };
-            if self.boundary.needs(index) {
+            if dir.lease_budget.has_revoked && !dir.leases.covers(lease, id) {
+                leasing.is_limited = true;
+            } else if self.boundary.needs(index) {
                 dir.eviction_mut().access_entry(id, info, now);
                 leasing.kept += 1;
             } else {
@@ -146,7 +151,9 @@ impl PrefixLookup {
             }
         }
         if leasing.fresh.is_empty() {
-            if dir.leases().lease_info(lease).is_none() || dir.leases_mut().end_if_empty(lease, new) {
+            // Clients take hits without a lease for misses.
+            let may_end = new && !(leasing.is_limited && self.boundary.blocks > 0);
+            if dir.leases().lease_info(lease).is_none() || dir.leases_mut().end_if_empty(lease, may_end) {
                 leasing.lease = None;
             }
             return false;
@@ -170,13 +177,14 @@ impl PrefixLookup {
             reason: self.boundary.gap.map(why),
             lease: self.leasing.as_ref().and_then(|t| t.lease).map(|(id, _)| id),
             leased_blocks: self.leasing.as_ref().map_or(0, |t| t.kept),
+            is_lease_limited: self.leasing.as_ref().is_some_and(|t| t.is_limited),
         }
     }
 }
 
 impl LeaseProgress {
     fn take(&mut self, dir: &mut Directory, hits: &[(u32, EntryId)], now: Instant) -> Result<()> {
-        if hits.is_empty() {
+        if hits.is_empty() || self.is_limited {
             return Ok(());
         }
         let lease = match self.lease {
@@ -184,7 +192,10 @@ impl LeaseProgress {
             None => self.lease.insert(dir.leases_mut().open_lease(&self.ask, now)?).0,
         };
         let mut fresh = Vec::with_capacity(hits.len());
-        let done = dir.leases_mut().hold(lease, hits.iter().map(|(_, id)| *id), &mut fresh);
+        let ids = || hits.iter().map(|(_, id)| *id);
+        let leasable = dir.leases().leasable(ids());
+        self.is_limited = leasable < hits.len();
+        let done = dir.leases_mut().hold(lease, ids().take(leasable), &mut fresh);
         // New blocks are in the order of the hits.
         let mut fresh = fresh.into_iter().peekable();
         self.fresh.extend(hits.iter().filter(|(_, id)| fresh.next_if_eq(id).is_some()));

@@ -80,6 +80,11 @@ impl Quotas {
         self.places.iter().flatten()
     }
 
+    /// Whether no block counts against a quota.
+    pub(super) fn is_empty(&self) -> bool {
+        self.places.is_empty()
+    }
+
     /// The quota of a tenant, against which its new blocks count.
     pub(super) fn of(&self, tenant: TenantId) -> QuotaId {
         self.by_tenant.get(&tenant).copied().unwrap_or_default()
@@ -164,6 +169,17 @@ impl Quotas {
         (!limited.is_empty()).then(|| left.max(capacity / MIN_COMMON_SHARE))
     }
 
+    /// The share of an order in a level with this size, without its durable blocks. `None`: no quota limits it.
+    pub(super) fn evictable_share(&self, order: usize, level: Level, capacity: u64) -> Option<u64> {
+        let members = || self.entries().filter(|e| e.id.order(level) == order);
+        let durable_bytes = members().map(|e| e.usage.durable_bytes).sum::<u64>();
+        let (share, durable_bytes) = match order {
+            0 => (self.common_share(level, capacity)?, durable_bytes + self.others.durable_bytes),
+            _ => (members().next()?.quota.bytes[level as usize]?, durable_bytes),
+        };
+        Some(if level == Level::Lower { share.saturating_sub(durable_bytes) } else { share })
+    }
+
     /// The orders of a level that have used their share. The one that exceeds it most comes first.
     pub(super) fn orders(&self, level: Level) -> Cow<'static, [usize]> {
         if self.places.is_empty() {
@@ -199,6 +215,9 @@ impl DirectoryQuotas<&mut Directory> {
             let quota = self.0.quotas.of(self.0.layouts.get(e.layout).tenant);
             if quota != e.quota() {
                 self.move_entry(EntryId(id), quota);
+            }
+            if self.0.slab[EntryId(id)].leases > 0 {
+                self.0.leases_mut().charge(EntryId(id));
             }
         }
         if end < self.0.slab.end() {

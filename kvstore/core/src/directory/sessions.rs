@@ -98,6 +98,11 @@ impl<D: Deref<Target = Directory>> DirectoryPromises<D> {
         (whole && !parts.is_empty()).then(|| parts.iter().map(durability).collect::<Vec<_>>().into_iter())
     }
 
+    /// Whether a session pins a block on this level.
+    pub fn is_pinned(&self, digest: &Digest, level: Level) -> bool {
+        self.0.pins.get(digest).is_some_and(|pins| pins[level as usize] > 0)
+    }
+
     /// Number of pinned blocks, including those that are not stored.
     pub fn pinned(&self) -> usize {
         self.0.pins.len()

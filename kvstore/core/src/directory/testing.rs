@@ -188,6 +188,7 @@ pub(crate) fn audit(dir: &Directory) {
     own_lifetimes += folded.iter().filter(|e| e.has(DirectoryEntry::EXPIRES)).count();
     dir.quotas.audit(all.iter().map(|(_, e)| *e).chain(&folded));
     assert_eq!(leased, dir.leased);
+    dir.lease_budget.audit(&dir.slab);
     assert_eq!(trim, dir.trim.len());
     assert_eq!(spare, Level::BOTH.map(|level| dir.spare.iter().map(|order| order[level as usize].len()).sum::<u32>()));
     for level in Level::BOTH {

@@ -1,19 +1,22 @@
 //! Chooses the blocks that a full tier evicts next, its *victims*, and evicts them in batches.
 
-use std::ops::Deref;
+use std::ops::{Deref, RangeInclusive};
 
-use crate::ids::{Digest, Instant, TenantId};
+use crate::ids::{Digest, Instant, PartId, TenantId};
+use crate::part::SlotRef;
 use crate::types::MissReason;
 
 use super::cache_warming::warm_prefix_end;
 use super::entry::{DirectoryEntry, EntryId, Level};
 use super::namespace_layout::Need;
 use super::parts::{TrackedPart, TrackedParts};
-use super::policy::Leased;
-use super::{Directory, DirectoryEviction, Located, PooledDirectory, SLICE};
+use super::policy::{Leased, obstacle};
+use super::{Directory, DirectoryEviction, Located, Placed, PooledDirectory, SLICE};
 
 /// Most victims of one batch. Each of them can unfold a run, and start a search for spare parts.
 const MAX_VICTIMS: usize = 64;
+/// Most entries that one search for a particular kind of victim looks at.
+const MAX_LOOKS: u32 = 1024;
 
 /// The next block to evict from a level.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,6 +45,15 @@ pub enum VictimChoice {
     InTurn,
     /// The blocks that make room for a tenant: its own, or those of all tenants without a quota if it has none.
     For(TenantId),
+    /// The blocks of one tenant that free a slot of a certain size. There is no victim if many other blocks come before them.
+    Only {
+        /// The owner of the blocks.
+        tenant: TenantId,
+        /// The shortest part that has such a slot.
+        min_len: u32,
+        /// The longest one.
+        max_len: u32,
+    },
 }
 
 /// Copies that were evicted from a level in one call. Its memory is allocated before the directory is locked.
@@ -148,20 +160,86 @@ impl DirectoryEviction<&mut Directory> {
                 warmed = warm_prefix_end(&self.0.slab, chosen.id, level, batch.blocks_left(&e.parts));
             }
             warmed -= 1;
-            let before = batch.parts.len();
-            let value = self.0.policy.value(e, now);
-            batch.parts.extend(chosen.parts(self.0, level).map(|part| (part, value)));
-            let parts = batch.parts[before..].iter().map(|(part, _)| part);
-            if parts.clone().any(|part| part.leased || part.place.is_none()) {
-                batch.parts.truncate(before);
-                batch.undecided = Some(chosen.victim(self.0, level));
+            if !self.add_to(batch, chosen, now) {
                 return;
             }
-            batch.bytes += parts.map(|part| u64::from(part.len)).sum::<u64>();
-            let groups = chosen.groups(self.0);
-            self.0.take_copies(chosen.id, level, |part| is_among(part, groups));
-            self.0.after_change(chosen.id, Some(MissReason::Evicted));
         }
+    }
+
+    /// Evicts one victim. `false`: it is [undecided](EvictionBatch::undecided).
+    fn add_to(&mut self, batch: &mut EvictionBatch, chosen: Chosen, now: Instant) -> bool {
+        let level = batch.level;
+        let before = batch.parts.len();
+        let value = self.0.policy.value(&self.0.slab[chosen.id], now);
+        batch.parts.extend(chosen.parts(self.0, level).map(|part| (part, value)));
+        let parts = batch.parts[before..].iter().map(|(part, _)| part);
+        if parts.clone().any(|part| part.leased || part.place.is_none()) {
+            batch.parts.truncate(before);
+            batch.undecided = Some(chosen.victim(self.0, level));
+            return false;
+        }
+        batch.bytes += parts.map(|part| u64::from(part.len)).sum::<u64>();
+        let groups = chosen.groups(self.0);
+        self.0.take_copies(chosen.id, level, |part| is_among(part, groups));
+        self.0.after_change(chosen.id, Some(MissReason::Evicted));
+        true
+    }
+
+    /// Prefixes are evicted from their end, so a single block that must stay keeps all those before it. This evicts its parent, after
+    /// which the others follow in their turn, but only from orders that exceed their share of the lower level.
+    ///
+    /// It searches a slice of the entries from `cursor` on (0 at first), and returns where the next one begins. `None`: this was the last.
+    pub fn cut_kept_prefixes(&mut self, batch: &mut EvictionBatch, cursor: u32, now: Instant) -> Option<u32> {
+        let level = batch.level;
+        let orders = self.0.quotas.orders(level);
+        let stays = |e: &DirectoryEntry| {
+            e.leases > 0 || e.has(DirectoryEntry::DURABLE | DirectoryEntry::PINNED[level as usize])
+        };
+        let is_beyond_share = |e: &DirectoryEntry| e.resident(level) && orders.contains(&e.order(level));
+        let end = cursor.saturating_add(MAX_LOOKS).min(self.0.slab.end());
+        for at in cursor..end {
+            if !batch.has_room() {
+                return Some(at);
+            }
+            let slab = &mut self.0.slab;
+            let parent =
+                slab.live(at).filter(|e| is_beyond_share(e) && stays(e)).and_then(|e| slab.parent_digest(&e.digest));
+            let parent = parent.filter(|digest| slab.peek(digest).is_some_and(|e| e.resident(level) && !stays(&e)));
+            if let Some(id) = parent.and_then(|digest| slab.open(&digest)) {
+                self.add_to(batch, Chosen { id, reason: Reason::Policy }, now);
+            }
+        }
+        (end < self.0.slab.end()).then_some(end)
+    }
+
+    /// Records that a part has moved within the upper level, which does not change its place in the order of eviction. `false`: it is
+    /// not in the slot `from`.
+    pub fn move_slot(&mut self, id: &PartId, from: SlotRef, to: SlotRef) -> bool {
+        let Some(entry) = self.0.slab.open(&id.digest) else { return false };
+        let part = self.0.slab[entry].parts.find_mut(id.group, id.rank);
+        let Some(part) = part.filter(|part| part.is_at(Placed::Upper(from))) else { return false };
+        part.drop_copy(Level::Upper);
+        part.add_copy(Placed::Upper(to))
+    }
+
+    /// The first evictable block of a tenant that has a part of such a length.
+    fn first_of(&mut self, tenant: TenantId, lens: RangeInclusive<u32>, level: Level, now: Instant) -> Option<Chosen> {
+        let Directory { policy, slab, layouts, quotas, .. } = &mut *self.0;
+        let order = quotas.of(tenant).order(level);
+        // This parks the blocks at the front that cannot be evicted.
+        policy.victim(slab, order, level, now, Leased::PassOver)?;
+        let mut found = None;
+        let mut looks = 0;
+        policy.coldest(slab, order, level, &mut |id| {
+            let e = &slab[id];
+            let fits = layouts.get(e.layout).tenant == tenant
+                && obstacle(slab, id, level).is_none()
+                && e.parts.iter().any(|part| part.on(level) && lens.contains(&part.len()));
+            found = fits.then_some(Chosen { id, reason: Reason::Policy });
+            looks += 1;
+            !fits && looks < MAX_LOOKS
+        });
+        found
     }
 
     fn choose(&mut self, choice: VictimChoice, level: Level, now: Instant) -> Option<Chosen> {
@@ -170,6 +248,9 @@ impl DirectoryEviction<&mut Directory> {
         let orders = match choice {
             VictimChoice::Any | VictimChoice::InTurn => quotas.orders(level),
             VictimChoice::For(tenant) => vec![quotas.of(tenant).order(level)].into(),
+            VictimChoice::Only { tenant, min_len, max_len } => {
+                return self.first_of(tenant, min_len..=max_len, level, now);
+            }
         };
         if let Some(id) = self.surplus_victim(&orders, level) {
             return Some(Chosen { id, reason: Reason::Surplus });

@@ -1,6 +1,6 @@
 //! Pins of sessions. This module pins the blocks of these sessions in the directory, and follows the changes of the sessions.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use kvkeep_core::directory::Level;
@@ -31,6 +31,37 @@ struct SessionPins {
 /// Sessions can be pinned only to DRAM and NVMe.
 fn level_of(tier: Tier) -> Level {
     if tier == Tier::Nvme { Level::Lower } else { Level::Upper }
+}
+
+/// The shares of the tiers in which pins must stay: the quotas, and what these leave to all other tenants together.
+struct PinShares<'a> {
+    blocks: &'a BlockStore,
+    quotas: HashMap<TenantId, [Option<u64>; 2]>,
+}
+
+impl<'a> PinShares<'a> {
+    fn of(blocks: &'a BlockStore) -> Self {
+        Self {
+            blocks,
+            quotas: blocks.quotas.usage().iter().map(|usage| (usage.quota.tenant, usage.quota.bytes)).collect(),
+        }
+    }
+
+    fn capacity(&self, level: Level) -> u64 {
+        if level == Level::Lower { self.blocks.config.nvme.bytes.0 } else { self.blocks.config.dram.bytes.0 }
+    }
+
+    /// Names the share of a session: its level, and its tenant if that has a quota there.
+    fn key(&self, pins: &SessionPins) -> (Level, Option<TenantId>) {
+        let level = level_of(pins.tier);
+        (level, self.quotas.get(&pins.tenant).and_then(|bytes| bytes[level as usize]).map(|_| pins.tenant))
+    }
+
+    /// The size of that share.
+    fn bytes(&self, pins: &SessionPins) -> u64 {
+        let level = level_of(pins.tier);
+        self.blocks.quotas.share(pins.tenant, level, self.capacity(level))
+    }
 }
 
 impl Pins {
@@ -70,23 +101,46 @@ impl Pins {
         }
         // Others need the rest of the tier: a pinned block cannot be evicted. A block that several sessions pin counts for
         // each of them.
-        let capacity =
-            if tier == Tier::Nvme { self.blocks.config.nvme.bytes.0 } else { self.blocks.config.dram.bytes.0 };
-        let pinned = |of: Option<TenantId>| -> u64 {
-            let pins = pins.values().filter(|pins| pins.tier == tier && of.is_none_or(|of| of == pins.tenant));
-            pins.map(|pins| pins.bytes).sum()
-        };
-        let share = self.blocks.quotas.share(tenant, level_of(tier), capacity);
-        let left = (capacity / 2).saturating_sub(pinned(None)).min(share.saturating_sub(pinned(Some(tenant))));
+        let shares = PinShares::of(&self.blocks);
+        let in_tier = || pins.values().filter(|pins| pins.tier == tier);
+        let in_share = in_tier().filter(|pins| shares.key(pins) == shares.key(&now));
+        let left_in_tier = (shares.capacity(level_of(tier)) / 2).saturating_sub(in_tier().map(|pins| pins.bytes).sum());
+        let left = left_in_tier.min(shares.bytes(&now).saturating_sub(in_share.map(|pins| pins.bytes).sum()));
         let fresh = self.pin_more(name, &mut now, left).await;
         if now.blocks < now.manifest.len() && !was_limited {
             let (pinned, blocks) = (now.blocks, now.manifest.len());
-            tracing::warn!(session = %name.id, %tier, pinned, blocks, "half of the tier, or the whole quota of the tenant, is pinned: the other blocks of the session can be evicted");
+            tracing::warn!(session = %name.id, %tier, pinned, blocks, "half of the tier, or the tenant's whole share of it, is pinned: the other blocks of the session can be evicted");
         }
         if tier == Tier::Dram {
             self.blocks.prefetcher.prefetch(Caller::node(tenant), &fresh);
         }
         pins.insert(name.clone(), now);
+    }
+
+    /// Reduces the pins that exceed their share because a quota has changed, and tells the store what the others leave for leases.
+    pub(super) async fn keep_within_shares(&self) {
+        let shares = PinShares::of(&self.blocks);
+        let mut pins = self.pinned.lock().await;
+        let mut used = BTreeMap::new();
+        let mut beyond = Vec::new();
+        for (name, session) in pins.iter().filter(|_| !shares.quotas.is_empty()) {
+            let (sum, share) = used.entry(shares.key(session)).or_insert_with(|| (0, shares.bytes(session)));
+            if *sum + session.bytes > *share {
+                beyond.push(name.clone());
+            }
+            *sum = (*sum + session.bytes).min(*share);
+        }
+        let common = |level| used.get(&(level, None)).map_or(0, |(sum, _)| *sum);
+        self.blocks.quotas.set_common_pinned_bytes([Level::Upper, Level::Lower].map(common));
+        for name in &beyond {
+            if let Some(old) = pins.remove(name) {
+                self.unpin(&old, 0).await;
+            }
+        }
+        drop(pins);
+        for name in &beyond {
+            self.settle_pins(name).await;
+        }
     }
 
     /// Pins the next blocks of a session, until its pinned blocks have `max_bytes`. Returns them. A missing part counts with

@@ -13,7 +13,7 @@ use kvkeep_core::checksum::SUM_CHUNK_BYTES;
 use kvkeep_core::ids::{PartId, TenantId};
 use kvkeep_core::{ChunkSums, Error, ErrorKind, PartMeta, Result, SlotRef};
 use kvkeep_memory::mapping::{HUGETLBFS_MAGIC, TMPFS_MAGIC};
-use parking_lot::{Condvar, Mutex, RwLock};
+use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 
 use super::file::SlotState;
 use super::folder::{FolderLock, io_error, remove_folder};
@@ -25,9 +25,9 @@ use super::recovery::{self, AdoptionReport};
 use super::shared::{ArenaShared, site_of};
 use super::slot::{MappedSite, Pinned, Reserved, SlotEnd};
 use super::slot_ref::{Purpose, SlotAt};
-use super::state::{AllocatorState, FileEntry};
+use super::state::{AllocatorState, FileEntry, Granted};
 use super::usage::{self, ArenaSpace, ArenaUsage};
-use super::{ArenaConfig, NoRoom, NoRoomReason, pages, reclaim};
+use super::{ArenaConfig, NoRoom, NoRoomReason, pages};
 use crate::io::disk::Registrar;
 
 /// How long closing waits for a file that is being created. Creating 1 GiB takes only a fraction of this.
@@ -83,7 +83,6 @@ impl Arena {
             settled: Condvar::new(),
             registrar: Mutex::new(None),
             watcher: RwLock::new(None),
-            pinned_bytes: Arc::default(),
             lock,
         });
         let adoption = recovery::adopt(&shared, adopt)?;
@@ -98,7 +97,7 @@ impl Arena {
         Ok(Self(Arc::new(inner)))
     }
 
-    fn shared(&self) -> &Arc<ArenaShared> {
+    pub(super) fn shared(&self) -> &Arc<ArenaShared> {
         &self.0.shared
     }
 
@@ -128,29 +127,11 @@ impl Arena {
             granted = state.allocate(&shared.config, tenant, len, purpose, Instant::now());
         }
         let grow = is_growing || state.spares.len() != spares || !state.retired.is_empty();
-        let file = granted.as_ref().ok().and_then(|g| state.file(g.at.file));
-        let file = file.map(|f| (Arc::clone(&f.mapping), f.nonce));
-        drop(state);
+        let reserved = granted.map(|granted| hand_out(shared, state, &granted, tenant, len, purpose));
         if grow {
             shared.wake.notify_one();
         }
-        let granted = granted?;
-        let (mapping, nonce) = file.expect("the allocator granted a slot of a file that it has");
-        let taken = mapping
-            .take(granted.at.unit, slot_units(u64::from(len)))
-            .expect("a slot is on the free list only after all references to its memory have ended");
-        let end = SlotEnd {
-            shared: Arc::downgrade(shared),
-            pinned_bytes: Arc::clone(&shared.pinned_bytes),
-            at: granted.at,
-            tenant,
-            purpose,
-            len,
-            slot_bytes: granted.slot_bytes,
-            nonce,
-            pins: AtomicU32::new(0),
-        };
-        Ok(Reserved::new(WritableUnits::new(taken, end)))
+        reserved
     }
 
     /// Lets the kernel clear no further huge pages until this time or the next [`Self::reserve`], which leaves the processors to gets.
@@ -185,11 +166,10 @@ impl Arena {
             }
             extent.touched = window;
             let site = site_of(extent, number, memory.end());
-            Some((memory, site))
+            // The pin must count before the lock is released, or the part could still be moved.
+            Some((Pinned::new(memory), site))
         };
-        let found: Vec<_> = wanted.map(&mut pin).collect();
-        drop(state);
-        found.into_iter().map(|found| found.map(|(memory, site)| (Pinned::new(memory), site))).collect()
+        wanted.map(&mut pin).collect()
     }
 
     /// Whether a published slot is being read.
@@ -201,27 +181,13 @@ impl Arena {
     /// Frees a slot. It cannot be pinned any more, and its memory is reused when the last pin and the last I/O buffer are
     /// dropped. `false`: it was already freed.
     pub fn free(&self, slot: SlotRef) -> bool {
-        self.take_out(slot, false)
+        take_out(self.shared().state.lock(), slot, false)
     }
 
     /// The same as [`Self::free`] for a slot whose memory returned wrong bytes. The memory is not used again until the
     /// server restarts. `false`: the slot was already freed.
     pub fn quarantine(&self, slot: SlotRef) -> bool {
-        self.take_out(slot, true)
-    }
-
-    fn take_out(&self, slot: SlotRef, condemned: bool) -> bool {
-        let mut state = self.shared().state.lock();
-        let Some((extent, number, memory)) = state.published(SlotAt::unpack(slot)) else { return false };
-        extent.cells[number as usize] = SlotState::Leaving { condemned };
-        extent.clear_entry(number);
-        if let Some(domain) = state.domains.get_mut(&memory.end().tenant) {
-            domain.parts -= 1;
-        }
-        drop(state);
-        // Drop outside of the lock: dropping the last reference takes the lock.
-        drop(memory);
-        true
+        take_out(self.shared().state.lock(), slot, true)
     }
 
     /// Whether the checksums of a slot are right. `None`: the slot was freed. `between` is called before each chunk of 64
@@ -242,29 +208,6 @@ impl Arena {
     /// included.
     pub fn slots(&self) -> Slots {
         Slots { arena: self.clone(), next: Some((0, 0)), batch: VecDeque::new() }
-    }
-
-    /// The parts that must be evicted to get slots for `len` bytes of this tenant. They are in the extents or the file with
-    /// the fewest bytes in use. For 10 s, their free slots are not reserved, and the emptied memory is kept for this slot
-    /// size, so that evicting the parts has the desired effect. Empty if all other slot sizes and tenants have only their
-    /// minimum of one extent: the parts must then be read from the tiers below. Also empty if the chosen memory had no
-    /// parts: then reserve again. The tenants in `protected` lose nothing to others.
-    pub fn reclaim_candidates(&self, tenant: TenantId, len: u32, protected: &[TenantId]) -> Vec<(SlotRef, PartId)> {
-        let mut state = self.shared().state.lock();
-        let victims = reclaim::candidates(
-            &mut state,
-            self.config(),
-            tenant,
-            slot_units(u64::from(len)),
-            protected,
-            Instant::now(),
-        );
-        let grow = !state.retired.is_empty();
-        drop(state);
-        if grow {
-            self.shared().wake.notify_one();
-        }
-        victims
     }
 
     /// The nonces of the files of this tenant.
@@ -358,6 +301,51 @@ impl Arena {
             remove_folder(&self.config().dir);
         }
     }
+}
+
+/// Releases the lock, and returns the slot that the allocator has granted.
+pub(super) fn hand_out(
+    shared: &Arc<ArenaShared>,
+    state: MutexGuard<'_, AllocatorState>,
+    granted: &Granted,
+    tenant: TenantId,
+    len: u32,
+    purpose: Purpose,
+) -> Reserved {
+    let file = state.file(granted.at.file).expect("the allocator granted a slot of a file that it has");
+    let mapping = Arc::clone(&file.mapping);
+    let pinned_bytes = Arc::clone(&file.pinned_bytes);
+    let nonce = file.nonce;
+    drop(state);
+    let taken = mapping
+        .take(granted.at.unit, slot_units(u64::from(len)))
+        .expect("a slot is on the free list only after all references to its memory have ended");
+    let end = SlotEnd {
+        shared: Arc::downgrade(shared),
+        pinned_bytes,
+        at: granted.at,
+        tenant,
+        purpose,
+        len,
+        slot_bytes: granted.slot_bytes,
+        nonce,
+        pins: AtomicU32::new(0),
+    };
+    Reserved::new(WritableUnits::new(taken, end))
+}
+
+/// Frees or condemns a published slot, and releases the lock.
+pub(super) fn take_out(mut state: MutexGuard<'_, AllocatorState>, slot: SlotRef, condemned: bool) -> bool {
+    let Some((extent, number, memory)) = state.published(SlotAt::unpack(slot)) else { return false };
+    extent.cells[number as usize] = SlotState::Leaving { condemned };
+    extent.clear_entry(number);
+    if let Some(domain) = state.domains.get_mut(&memory.end().tenant) {
+        domain.parts -= 1;
+    }
+    drop(state);
+    // Drop outside of the lock: dropping the last reference takes the lock.
+    drop(memory);
+    true
 }
 
 impl fmt::Debug for Arena {

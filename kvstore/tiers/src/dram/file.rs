@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use kvkeep_core::ids::TenantId;
@@ -36,6 +37,16 @@ pub(super) enum SlotState {
     Quarantined,
 }
 
+/// The slots of an extent that were read or written each time that a search for memory to empty looked at them.
+pub(super) struct BusySlots {
+    pub(super) slots: Vec<usize>,
+    /// The first look and the last one.
+    pub(super) since: Instant,
+    pub(super) seen: Instant,
+    /// The number of the search that began to look.
+    pub(super) search: u64,
+}
+
 /// Slots of one size.
 pub(super) struct SlotExtent {
     pub(super) shape: ExtentShape,
@@ -51,6 +62,7 @@ pub(super) struct SlotExtent {
     pub(super) touched: u64,
     /// Its slots are being evicted to make room for another size. Until this time, none of them is reserved.
     pub(super) draining: Option<Instant>,
+    pub(super) busy: Option<BusySlots>,
 }
 
 impl SlotExtent {
@@ -117,6 +129,12 @@ pub(super) struct ArenaFile {
     pub(super) leaving_for: Option<(TenantId, u64)>,
     /// Until this time, the tenant that has ordered the file keeps it even without using it.
     pub(super) awaited_until: Option<Instant>,
+    /// Size of its pinned slots. It is separate from the allocator, so that pinning takes no second lock.
+    pub(super) pinned_bytes: Arc<AtomicU64>,
+    /// Number of its slots that are reserved and not published yet.
+    pub(super) reserved: u32,
+    /// It counts towards the [limit of lending](super::lending).
+    pub(super) is_lent: bool,
 }
 
 impl ArenaFile {
@@ -135,6 +153,9 @@ impl ArenaFile {
             promised: None,
             leaving_for: None,
             awaited_until: None,
+            pinned_bytes: Arc::default(),
+            reserved: 0,
+            is_lent: false,
         })
     }
 
@@ -160,6 +181,11 @@ impl ArenaFile {
     /// Whether the file has no slot in use and no bad memory, so that it may be removed.
     pub(super) fn is_empty(&self) -> bool {
         self.extents.values().all(SlotExtent::is_empty)
+    }
+
+    /// Whether nobody reads or writes any of its slots.
+    pub(super) fn is_idle(&self) -> bool {
+        self.reserved == 0 && self.pinned_bytes.load(Ordering::Relaxed) == 0
     }
 
     pub(super) fn is_awaited(&self, now: Instant) -> bool {
@@ -234,6 +260,7 @@ impl ArenaFile {
             quarantined: 0,
             touched: 0,
             draining: None,
+            busy: None,
         })
     }
 

@@ -4,8 +4,8 @@
 //! Read in this order: [`ArenaConfig`] and [`NoRoom`] (here) -> `layout` (format of a file) -> `memory` (the mapping, and
 //! all `unsafe` code) -> `slot_ref` (references to slots) -> `file` (holes and extents of one file) -> `state` (the
 //! allocator) -> `file_orders` (a tenant's next file) -> [`slot`](Reserved) (a slot while it is written or read) -> `shared` -> `folder`, `provision`
-//! (creation and removal of files) -> `recovery` (files of an earlier run) -> `reclaim` (which parts to evict for a slot) ->
-//! [`arena`](Arena) (the public interface) -> `usage`, `pages` (metrics) -> `rdma_exposure` (RDMA).
+//! (creation and removal of files) -> `recovery` (files of an earlier run) -> `reclaim` (which memory to empty for a slot) ->
+//! [`arena`](Arena), [`reclaimer`](Reclaimer), [`lending`](LendingLimit) (the public interface) -> `usage`, `pages` (metrics) -> `rdma_exposure` (RDMA).
 //!
 //! ```text
 //! reserve ─> Reserved ── write_at | io_buf ─> publish ─> SlotRef ── pin ─> Pinned (Deref, Bytes, io_buf)
@@ -27,11 +27,13 @@ mod file;
 mod file_orders;
 mod folder;
 mod layout;
+mod lending;
 mod memory;
 mod pages;
 mod provision;
 mod rdma_exposure;
 mod reclaim;
+mod reclaimer;
 mod recovery;
 mod release_0_1;
 mod shared;
@@ -47,8 +49,11 @@ use kvkeep_core::{Error, ErrorKind, Result};
 
 pub use abandoned::{ABANDONED_AFTER, Abandoned};
 pub use arena::{Arena, Slots};
+pub use lending::LendingLimit;
 pub use memory::UNIT_BYTES;
 pub use rdma_exposure::FileWatcher;
+pub use reclaim::ReclaimCandidate;
+pub use reclaimer::{Reclaimer, SlotSample};
 pub use recovery::AdoptionReport;
 pub use slot::{MappedSite, Pinned, Reserved};
 pub use slot_ref::Purpose;
@@ -200,9 +205,11 @@ pub enum ReclaimHint {
     /// Free any parts with `short_bytes` in total.
     AnyBytes,
     /// Free a part of this tenant in a slot of this size, or make room for more such slots with
-    /// [`Arena::reclaim_candidates`].
+    /// a [`Reclaimer`].
     SameSize,
-    /// The tenant has no slot of this size. Only [`Arena::reclaim_candidates`] helps.
+    /// Evictions for this tenant have freed slots that neither it nor anybody else uses. A [`Reclaimer`] can turn them into a file.
+    UnusedSlots,
+    /// The tenant has no slot of this size. Only a [`Reclaimer`] helps.
     OtherSizes,
 }
 

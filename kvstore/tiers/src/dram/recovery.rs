@@ -247,7 +247,7 @@ fn install(
         let slot_bytes = extent.shape.slot_bytes();
         let end = SlotEnd {
             shared: Arc::downgrade(shared),
-            pinned_bytes: Arc::clone(&shared.pinned_bytes),
+            pinned_bytes: Arc::clone(&file.pinned_bytes),
             at,
             tenant: meta.tenant,
             purpose: Purpose::Put,

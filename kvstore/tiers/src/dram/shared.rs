@@ -1,7 +1,6 @@
 //! The state that the arena shares with its slots and its provisioner.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::time::Instant;
 
 use kvkeep_core::{ChunkSums, Error, ErrorKind, PartMeta, Result, SlotRef};
@@ -29,8 +28,6 @@ pub(super) struct ArenaShared {
     pub(super) registrar: Mutex<Option<Arc<dyn Registrar>>>,
     /// Locked like `registrar`, and before it.
     pub(super) watcher: RwLock<Option<Arc<dyn FileWatcher>>>,
-    /// Size of the pinned slots. It is separate from the allocator, so that pinning takes no second lock.
-    pub(super) pinned_bytes: Arc<AtomicU64>,
     pub(super) lock: Arc<FolderLock>,
 }
 
@@ -66,7 +63,7 @@ impl ArenaShared {
             extent.clear_entry(slot);
         }
         extent.cells[slot as usize] = SlotState::Published(memory);
-        state.in_flight[purpose.index()] -= slot_bytes;
+        state.end_reservation(at.file, purpose, slot_bytes);
         if let Some(domain) = state.domains.get_mut(&tenant) {
             domain.parts += 1;
         }

@@ -71,6 +71,8 @@ pub(super) struct Domain {
     pub(super) classes: BTreeMap<u32, SizeClass>,
     pub(super) used_bytes: u64,
     pub(super) parts: u64,
+    /// The least free memory that the arena had whenever the tenant lacked a slot, since it got its last file.
+    least_free_bytes: Option<u64>,
 }
 
 /// A successful reservation.
@@ -105,6 +107,8 @@ pub(super) struct AllocatorState {
     window_began: Instant,
     /// Window of the last reservation that found no room.
     pub(super) pressed: Option<u64>,
+    /// How often somebody has begun to empty memory.
+    pub(super) reclaims: u64,
 
     pub(super) file_bytes: u64,
     /// Size of the files that belong to tenants.
@@ -140,6 +144,7 @@ impl AllocatorState {
             window: 2,
             window_began: now,
             pressed: None,
+            reclaims: 0,
             file_bytes: 0,
             assigned_bytes: 0,
             metadata_bytes: 0,
@@ -205,6 +210,7 @@ impl AllocatorState {
         let domain = self.domains.entry(tenant).or_default();
         domain.files.push(index);
         domain.file_bytes += bytes;
+        domain.least_free_bytes = None;
         self.assigned_bytes += bytes;
         self.emptied.insert(index);
     }
@@ -321,20 +327,35 @@ impl AllocatorState {
         Ok(self.grant(file, start, tenant, len, purpose))
     }
 
+    /// A slot for `len` bytes in the files that the tenant has already.
+    pub(super) fn allocate_in_place(&mut self, tenant: TenantId, len: u32, now: Instant) -> Option<Granted> {
+        let units = slot_units(u64::from(len));
+        let found = self.pick_in_place(tenant, units, now).or_else(|| self.pick_last(tenant, units, now));
+        let (file, start) = found.filter(|_| !self.closed)?;
+        Some(self.grant(file, start, tenant, len, Purpose::Put))
+    }
+
     /// Finds an extent with a free slot of this size. Creates one if necessary.
     fn pick(&mut self, config: &ArenaConfig, tenant: TenantId, units: u32, now: Instant) -> Option<(u16, u32)> {
-        self.open_extent(tenant, units)
-            .or_else(|| self.carve(tenant, units, now))
-            .or_else(|| if self.dissolve_empty(tenant) { self.carve(tenant, units, now) } else { None })
+        self.pick_in_place(tenant, units, now)
             .or_else(
                 || if self.claim_spare(config, tenant, units, now) { self.carve(tenant, units, now) } else { None },
             )
-            .or_else(|| self.resume(tenant, units, now))
-            .or_else(|| {
-                let largest = units + units * LARGER_SLOT_PERCENT / 100;
-                let classes = &self.domains.get(&tenant)?.classes;
-                classes.range((Excluded(units), Included(largest))).find_map(|(_, c)| c.open.last().copied())
-            })
+            .or_else(|| self.pick_last(tenant, units, now))
+    }
+
+    fn pick_in_place(&mut self, tenant: TenantId, units: u32, now: Instant) -> Option<(u16, u32)> {
+        self.open_extent(tenant, units)
+            .or_else(|| self.carve(tenant, units, now))
+            .or_else(|| if self.dissolve_empty(tenant) { self.carve(tenant, units, now) } else { None })
+    }
+
+    fn pick_last(&mut self, tenant: TenantId, units: u32, now: Instant) -> Option<(u16, u32)> {
+        self.resume(tenant, units, now).or_else(|| {
+            let largest = units + units * LARGER_SLOT_PERCENT / 100;
+            let classes = &self.domains.get(&tenant)?.classes;
+            classes.range((Excluded(units), Included(largest))).find_map(|(_, c)| c.open.last().copied())
+        })
     }
 
     fn open_extent(&self, tenant: TenantId, units: u32) -> Option<(u16, u32)> {
@@ -367,7 +388,18 @@ impl AllocatorState {
         self.used_bytes += slot_bytes;
         self.payload_bytes += u64::from(len);
         self.in_flight[purpose.index()] += slot_bytes;
+        if let Some(file) = self.file_mut(file) {
+            file.reserved += 1;
+        }
         Granted { at: SlotAt { file, unit, generation }, slot_bytes }
+    }
+
+    /// Notes that a reserved slot was published or dropped.
+    pub(super) fn end_reservation(&mut self, index: u16, purpose: Purpose, slot_bytes: u64) {
+        self.in_flight[purpose.index()] -= slot_bytes;
+        if let Some(file) = self.file_mut(index) {
+            file.reserved -= 1;
+        }
     }
 
     fn carve(&mut self, tenant: TenantId, units: u32, now: Instant) -> Option<(u16, u32)> {
@@ -491,10 +523,26 @@ impl AllocatorState {
             return growing;
         }
         self.pressed = Some(self.window);
-        let same = self.domains.get(&tenant).is_some_and(|d| d.classes.contains_key(&units));
-        let hint = if same { ReclaimHint::SameSize } else { ReclaimHint::OtherSizes };
         let short_bytes = NextFile::of(self, config, tenant, units).wanted;
+        let hint = self.hint_for(config, tenant, units, short_bytes);
         NoRoom { reason: NoRoomReason::NoSlot, short_bytes, hint: Some(hint) }
+    }
+
+    /// Whether a tenant without a slot should get a file of `wanted` bytes, or go on evicting in the order of the policy. It deserves the
+    /// file once such evictions have freed as much memory that nobody uses.
+    fn hint_for(&mut self, config: &ArenaConfig, tenant: TenantId, units: u32, wanted: u64) -> ReclaimHint {
+        let free_bytes = self.free_bytes(config);
+        let domain = self.domains.get_mut(&tenant).filter(|domain| domain.classes.contains_key(&units));
+        let Some(domain) = domain else { return ReclaimHint::OtherSizes };
+        let least = domain.least_free_bytes.map_or(free_bytes, |least| least.min(free_bytes));
+        domain.least_free_bytes = Some(least);
+        let mut enough = wanted;
+        if wanted < config.file_bytes() {
+            // Only the free slots of the tenant that loses the file lessen the loss, so a small put must not spread many more over others.
+            let most_unused = self.domains.values().map(|domain| domain.file_bytes - domain.used_bytes).max();
+            enough = enough.min(most_unused.unwrap_or(0) / 2);
+        }
+        if free_bytes - least >= enough { ReclaimHint::UnusedSlots } else { ReclaimHint::SameSize }
     }
 
     /// Retires an empty file that belongs to another tenant, or is too small for this slot. `false`: there is none.
@@ -563,7 +611,7 @@ impl AllocatorState {
         }
         let drained = extent.draining.is_some() && extent.is_empty();
         if matches!(was, SlotState::Reserved) {
-            self.in_flight[purpose.index()] -= slot_bytes;
+            self.end_reservation(at.file, purpose, slot_bytes);
         }
         self.used_bytes -= slot_bytes;
         self.payload_bytes -= u64::from(len);

@@ -105,7 +105,7 @@ pub(super) fn usage(shared: &ArenaShared, now: Instant) -> ArenaUsage {
         payload_bytes: state.payload_bytes,
         reserved_bytes: state.in_flight.iter().sum(),
         free_bytes: state.free_bytes(&shared.config),
-        pinned_bytes: shared.pinned_bytes.load(Ordering::Relaxed),
+        pinned_bytes: state.all_files().map(|file| file.pinned_bytes.load(Ordering::Relaxed)).sum(),
         quarantined_bytes: state.quarantined_bytes,
         grow_failures: state.grow_failures,
         ..ArenaUsage::default()

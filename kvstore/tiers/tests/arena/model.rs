@@ -8,7 +8,7 @@ use kvkeep_tiers::dram::{Arena, ArenaUsage, Pinned, Purpose, Reserved};
 use kvkeep_tiers::io::buf::IoBuf;
 use proptest::prelude::*;
 
-use crate::common::{assert_adds_up, assert_holds, config, folder, meta, open_empty, payload, put, reserve};
+use crate::common::{assert_adds_up, assert_holds, config, folder, meta, open_empty, payload, put, reclaim, reserve};
 
 /// Lengths for the special cases: less than a unit, whole units, one more byte, several checksums, the maximum.
 const LENS: &[usize] = &[1, 1000, 4096, 4097, 20_000, 65_536, 65_537, 131_072, 300_000, 524_288];
@@ -150,7 +150,7 @@ impl Model {
                 assert_eq!(arena.verify(slot, || {}), None);
             }
             Op::Reclaim { tenant, len } => {
-                for (slot, id) in arena.reclaim_candidates(TenantId(tenant), len as u32, &[]) {
+                for (slot, id) in reclaim(arena, TenantId(tenant), len as u32) {
                     let part = &self.live[&slot];
                     assert_eq!(id, meta(part.n, part.tenant, &[]).id);
                     assert!(arena.free(slot));
@@ -249,7 +249,7 @@ fn threads_that_write_pin_and_free_at_once_see_only_whole_blocks() {
                     match put(&arena, tenant, n, len) {
                         Ok(slot) => mine.push_back((slot, n, len)),
                         Err(_) => {
-                            for (slot, _) in arena.reclaim_candidates(tenant, len as u32, &[]) {
+                            for (slot, _) in reclaim(&arena, tenant, len as u32) {
                                 arena.free(slot);
                             }
                         }

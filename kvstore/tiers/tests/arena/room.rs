@@ -13,7 +13,7 @@ use kvkeep_waiting::{eventually_blocking, patience};
 use parking_lot::Mutex;
 
 use crate::common::{
-    KIB, MIB, assert_adds_up, assert_holds, config, folder, meta, open, open_empty, payload, put, reserve,
+    KIB, MIB, assert_adds_up, assert_holds, config, folder, meta, open, open_empty, payload, put, reclaim, reserve,
 };
 
 const A: TenantId = TenantId(1);
@@ -80,7 +80,7 @@ fn slots_of_the_wrong_size_make_room_when_their_blocks_go() {
     small.iter().step_by(16).for_each(|slot| assert!(arena.free(*slot)));
     let refused = reserve(&arena, A, 262_144, Purpose::Put).unwrap_err();
     assert_eq!(refused.hint, Some(ReclaimHint::OtherSizes), "{refused}");
-    let victims = arena.reclaim_candidates(A, 262_144, &[]);
+    let victims = reclaim(&arena, A, 262_144);
     assert!(!victims.is_empty() && victims.len() < small.len() / 8, "{} of {}", victims.len(), small.len());
     for (i, (slot, _)) in victims.iter().enumerate() {
         // While the memory is being emptied, the old size must not take it back.
@@ -105,7 +105,7 @@ fn no_active_size_loses_its_last_extent() {
     assert!(!small.is_empty());
     // The large size repeatedly takes memory from the small one. It must stop at the minimum of one extent.
     for round in 0.. {
-        let victims = arena.reclaim_candidates(A, 262_144, &[]);
+        let victims = reclaim(&arena, A, 262_144);
         if victims.is_empty() && put(&arena, A, 10_000 + round, 262_144).is_err() {
             break;
         }
@@ -130,7 +130,7 @@ fn a_tenant_without_memory_gets_a_new_file_from_one_that_has_many() {
     }
     let refused = reserve(&arena, B, 65_536, Purpose::Put).unwrap_err();
     assert_eq!((refused.reason, refused.hint), (NoRoomReason::NoSlot, Some(ReclaimHint::OtherSizes)));
-    for (slot, _) in arena.reclaim_candidates(B, 65_536, &[]) {
+    for (slot, _) in reclaim(&arena, B, 65_536) {
         assert!(arena.free(slot));
     }
     let slot = put(&arena, B, 7000, 65_536).unwrap();
@@ -149,7 +149,7 @@ fn no_active_tenant_loses_its_last_extent() {
     put(&arena, C, 1, 65_536).unwrap();
     fill(&arena, B, 2, 65_536);
     for round in 0..20 {
-        let victims = arena.reclaim_candidates(B, 131_072, &[]);
+        let victims = reclaim(&arena, B, 131_072);
         victims.iter().for_each(|(slot, _)| assert!(arena.free(*slot)));
         let _ = put(&arena, B, 1000 + round, 131_072);
     }
@@ -283,7 +283,7 @@ fn an_engine_hears_of_every_file_and_buffers_name_only_registered_ones() {
         }
     }
     assert!(registered > 0);
-    for (slot, _) in arena.reclaim_candidates(B, 65_536, &[]) {
+    for (slot, _) in reclaim(&arena, B, 65_536) {
         arena.free(slot);
     }
     put(&arena, B, 9000, 65_536).unwrap();

@@ -9,7 +9,7 @@ use kvkeep_tiers::dram::{Arena, ArenaConfig, Purpose, ReclaimHint, Reserved, UNI
 use kvkeep_waiting::patience;
 use rand::{Rng as _, SeedableRng as _};
 
-use crate::common::{KIB, MIB, assert_adds_up, files, folder, meta, open_empty, reserve};
+use crate::common::{KIB, MIB, assert_adds_up, files, folder, meta, open_empty, reclaim, reserve};
 
 const PART: usize = 64 << 10;
 const LARGE: TenantId = TenantId(0);
@@ -86,7 +86,7 @@ impl Model {
                 Err(no_room) => no_room,
             };
             let victims = match no_room.hint {
-                Some(ReclaimHint::OtherSizes) => arena.reclaim_candidates(tenant, len as u32, &[]),
+                Some(ReclaimHint::OtherSizes) => reclaim(arena, tenant, len as u32),
                 _ => Vec::new(),
             };
             if victims.is_empty() {

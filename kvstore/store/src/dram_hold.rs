@@ -3,7 +3,7 @@
 
 use kvkeep_core::directory::Level;
 use kvkeep_core::{Digest, TenantId};
-use tokio::sync::SemaphorePermit;
+use kvkeep_turns::Turn;
 
 use super::BlockStore;
 
@@ -11,14 +11,14 @@ use super::BlockStore;
 pub struct DramHold<'a> {
     store: &'a BlockStore,
     pinned: &'a [Digest],
-    _turn: SemaphorePermit<'a>,
+    _turn: Turn,
 }
 
 impl<'a> DramHold<'a> {
     /// Pins as many of the first blocks as the share of their tenant allows. Waits until no other hold exists, because several
     /// could fill the tier and wait for each other.
     pub async fn take(store: &'a BlockStore, tenant: TenantId, digests: &'a [Digest]) -> Self {
-        let turn = store.hold_turn.acquire().await.expect("nobody closes the semaphore");
+        let turn = store.hold_turn.take(tenant, 1).await;
         let mut hold = Self { store, pinned: &[], _turn: turn };
         let mut left = store.quotas.share(tenant, Level::Upper, store.config.dram.bytes.0);
         let fits = |_, bytes| {

@@ -5,10 +5,11 @@ use std::sync::atomic::AtomicU64;
 
 use kvkeep_core::{MemberId, Result};
 use kvkeep_tiers::nvme::NvmeStore;
+use kvkeep_turns::FairQueue;
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
 
 use super::claims::Claims;
+use super::client_shares::ClientShares;
 use super::clock::Clock;
 use super::compression::Compression;
 use super::config::StoreConfig;
@@ -63,7 +64,13 @@ impl BlockStore {
         let rates = Arc::default();
         let mapped = Arc::default();
         let unsaved = Arc::default();
-        let reservations = Arc::new(Mutex::new(Reservations::new(limits.max_reserved_bytes.0)));
+        let reservations = Reservations::new(
+            limits.max_reserved_bytes.0,
+            (2 * limits.max_reserved_bytes.0).min(config.dram.bytes.0 / 2),
+            std::time::Duration::from_millis(limits.stall_ms.into()),
+        );
+        let reservations = Arc::new(Mutex::new(reservations));
+        let lent = ClientShares::new((2 * limits.max_mapped_bytes.0).min(config.dram.bytes.0 / 4 * 3));
         let (write_queue, jobs) = WriteQueue::new(config.dram.max_dirty_bytes.0);
 
         let claims = Claims::new(&storage);
@@ -110,8 +117,8 @@ impl BlockStore {
             mapped,
             unsaved,
             dram_refused: RefusedBytes::default(),
-            hold_turn: Semaphore::new(1),
-            lent_bytes: AtomicU64::new(0),
+            hold_turn: FairQueue::without_room(1),
+            lent: Mutex::new(lent),
             first_hit_ms: AtomicU64::new(0),
             storage,
             write_queue,

@@ -5,11 +5,14 @@ use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::os::fd::OwnedFd;
 use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use kvkeep_client::{Call, LookupQuery};
 use kvkeep_core::Durability;
-use kvkeep_tests::node::{Node, Options, address_to_keep};
+use kvkeep_tests::node::{Node, Options, address_to_keep, binary};
 use kvkeep_tests::{blocks, layouts, payload};
+use kvkeep_waiting::eventually;
+use rustix::io::ioctl_fionread;
 use rustix::process::{Pid, Signal, kill_process, setsid};
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use rustix::termios::{LocalModes, Winsize, tcgetattr, tcsetwinsize};
@@ -18,7 +21,7 @@ use serde_json::Value;
 const BLOCK_BYTES: usize = 4096;
 
 fn top(node: &Node) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_kvkeepctl"));
+    let mut command = Command::new(binary("kvkeepctl"));
     for name in ["KVKEEP_ENDPOINT", "KVKEEP_TOKEN", "KVKEEP_CA"] {
         command.env_remove(name);
     }
@@ -39,11 +42,13 @@ async fn a_pipe_gets_totals_and_rates_and_sees_a_restart_of_the_server() {
     let keys = payload::prefix(1, 4);
     blocks::store(&namespace, &keys[..3], BLOCK_BYTES, Durability::Cached).await;
     namespace.lookup(&LookupQuery { keys, ..LookupQuery::default() }, &Call::default()).await.expect("a lookup");
-    let state = states.find(|state| state["totals"]["lookup_tokens"] == 64).expect("the lookup is shown");
-    assert_eq!((&state["totals"]["found_tokens"], &state["totals"]["hit_percent"]), (&48.into(), &75.0.into()));
+    // A reading can fall between the counting of the found tokens and that of the missed ones.
+    let state = states.find(|state| state["totals"]["found_tokens"] == 48).expect("the lookup is shown");
     assert!(state["rates"]["found_tokens"].as_u64() > Some(0), "{state}");
 
-    let later = states.find(|state| state["rates"]["lookup_tokens"] == 0).expect("an interval without lookups");
+    let is_later = |state: &Value| state["totals"]["lookup_tokens"] == 64 && state["rates"]["lookup_tokens"] == 0;
+    let later = states.find(is_later).expect("an interval without lookups");
+    assert_eq!((&later["totals"]["found_tokens"], &later["totals"]["hit_percent"]), (&48.into(), &75.0.into()));
     assert_eq!(later["history"]["hit_percent"], 75.0);
 
     node.kill();
@@ -53,6 +58,33 @@ async fn a_pipe_gets_totals_and_rates_and_sees_a_restart_of_the_server() {
     assert_eq!((&state["totals"]["lookup_tokens"], &state["rates"]["lookup_tokens"]), (&0.into(), &Value::Null));
     process.kill().expect("the program runs");
     process.wait().expect("a child can be waited for");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pipe_that_is_behind_misses_no_state() {
+    let several_intervals = || tokio::time::sleep(Duration::from_millis(700));
+    let mut node = Node::start(Options { listen: address_to_keep(), ..Options::default() });
+    let namespace = blocks::namespace(&node.client().await, &layouts::plain(BLOCK_BYTES as u64)).await;
+    namespace.lookup(&LookupQuery::of(payload::prefix(1, 4)), &Call::default()).await.expect("a lookup");
+    let mut process = top(&node).arg("--json").stdout(Stdio::piped()).spawn().expect("the program starts");
+    let pipe = process.stdout.take().expect("stdout is a pipe");
+    eventually("the pipe is full", async || {
+        let before = ioctl_fionread(&pipe).expect("a pipe has a length");
+        several_intervals().await;
+        before > 0 && ioctl_fionread(&pipe) == Ok(before)
+    })
+    .await;
+    node.kill();
+    node.restart();
+    // Nothing may happen in this time, so there is no condition to wait for.
+    several_intervals().await;
+
+    let lines = BufReader::new(pipe).lines();
+    let mut states = lines.map(|line| serde_json::from_str::<Value>(&line.expect("a line")).expect("one JSON object"));
+    let first = states.find(|state| state["totals"]["lookup_tokens"] == 0).expect("the restart is shown");
+    process.kill().expect("the program runs");
+    process.wait().expect("a child can be waited for");
+    assert_eq!(first["rates"]["lookup_tokens"], Value::Null, "only the first state of the new server has no rates");
 }
 
 /// Runs `top` in a terminal until `end` ends it.

@@ -24,7 +24,7 @@ use subtle::ConstantTimeEq as _;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
 
-use super::{LiveState, charts};
+use super::{LiveState, StateReader, charts};
 use crate::failure::{Failure, Outcome};
 use crate::server::Server;
 
@@ -53,7 +53,7 @@ pub async fn run(server: &Server, listen: SocketAddr) -> Outcome {
         return Err(Failure::usage(format!("--listen {listen} is not on loopback, and the console has no encryption"))
             .advise("listen on 127.0.0.1. From another host: ssh -L 7074:127.0.0.1:7074 HOST"));
     }
-    let states = super::start(server, INTERVAL).await?;
+    let states = StateReader::start(server, INTERVAL).await?.in_background();
     let listener = TcpListener::bind(listen).await.map_err(|e| {
         Failure::failed(format!("cannot listen on {listen}: {e}")).advise("use another port: --listen 127.0.0.1:0")
     })?;

@@ -1,5 +1,5 @@
-//! Live views of a server: `top` in the terminal and `console` in a browser. Both show the same state, which [`start`] reads again and
-//! again in the background.
+//! Live views of a server: `top` in the terminal and `console` in a browser. Both show the same state, which a [`StateReader`] reads
+//! again and again.
 //!
 //! `state` describes one reading, `timeline` keeps the last ones, `latency` computes percentiles, and `stored` lists sessions. The
 //! console draws `charts`, and `top` lays out its `dashboard` in `pane`s on the `terminal`. `nodes` adds the rest of the cluster.
@@ -21,7 +21,8 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use serde_json::{Value, json};
 use tokio::sync::watch;
-use tokio::time::MissedTickBehavior;
+use tokio::task::JoinSet;
+use tokio::time::{Interval, MissedTickBehavior};
 
 use crate::failure::{Failure, Outcome};
 use crate::server::Server;
@@ -66,42 +67,66 @@ impl LiveState {
     }
 }
 
-/// Reads the state of the server once, and then again in this interval until nobody uses the result. If the server stops, the state
-/// says so until it is back.
-pub async fn start(server: &Server, interval: Duration) -> Outcome<watch::Receiver<LiveState>> {
-    let cluster = Arc::<LastCluster>::default();
-    // Fails if the token has no right for it. Later failures can end by themselves.
-    let (shown, first) = read(server, &cluster, None).await?;
-    let (states, receiver) = watch::channel(LiveState::default());
-    states.send_modify(|state| state.update(shown, &first, None));
-    let mut last = Some(first);
-    let watching = tokio::spawn(watch_cluster(server.clone(), Arc::clone(&cluster)));
-    tokio::spawn(watch_sessions(server.clone(), states.clone()));
-    let server = server.clone();
-    tokio::spawn(async move {
+/// Reads the state of a server in an interval. If the server stops, the state says so until it is back.
+pub struct StateReader {
+    /// The state after the last reading, without the stored sessions.
+    pub state: LiveState,
+    server: Server,
+    cluster: Arc<LastCluster>,
+    /// `None` if it has failed.
+    last: Option<Reading>,
+    ticks: Interval,
+    /// Asks about the cluster for as long as this reader exists.
+    _watching: JoinSet<()>,
+}
+
+impl StateReader {
+    /// Makes the first reading, which fails if the token has no right for it. Later failures can end by themselves.
+    pub async fn start(server: &Server, interval: Duration) -> Outcome<Self> {
+        let cluster = Arc::<LastCluster>::default();
+        let (shown, first) = read(server, &cluster, None).await?;
+        let mut state = LiveState::default();
+        state.update(shown, &first, None);
+        let mut watching = JoinSet::new();
+        watching.spawn(watch_cluster(server.clone(), Arc::clone(&cluster)));
         let mut ticks = tokio::time::interval_at(tokio::time::Instant::now() + interval, interval);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        while !states.is_closed() {
-            ticks.tick().await;
-            let before = last.take();
-            let result = read(&server, &cluster, before.as_ref()).await;
-            states.send_modify(|state| match result {
-                Ok((shown, reading)) => {
-                    state.update(shown, &reading, before.as_ref());
-                    last = Some(reading);
-                }
-                Err(failure) => state.failure = Some(failure.message),
-            });
+        Ok(Self { state, server: server.clone(), cluster, last: Some(first), ticks, _watching: watching })
+    }
+
+    /// Waits for the next reading. Its rates cover all the time since the last one, however late this is called.
+    pub async fn advance(&mut self) {
+        self.ticks.tick().await;
+        let before = self.last.take();
+        match read(&self.server, &self.cluster, before.as_ref()).await {
+            Ok((shown, reading)) => {
+                self.state.update(shown, &reading, before.as_ref());
+                self.last = Some(reading);
+            }
+            Err(failure) => self.state.failure = Some(failure.message),
         }
-        watching.abort();
-    });
-    Ok(receiver)
+    }
+
+    /// Goes on in the background, and also lists the stored sessions, until nobody uses the result. That has only the newest state.
+    pub fn in_background(mut self) -> watch::Receiver<LiveState> {
+        let (states, receiver) = watch::channel(self.state.clone());
+        tokio::spawn(watch_sessions(self.server.clone(), states.clone()));
+        tokio::spawn(async move {
+            while !states.is_closed() {
+                self.advance().await;
+                states.send_modify(|state| {
+                    *state = LiveState { stored_sessions: state.stored_sessions.take(), ..self.state.clone() };
+                });
+            }
+        });
+        receiver
+    }
 }
 
 async fn watch_sessions(server: Server, states: watch::Sender<LiveState>) {
     while !states.is_closed() {
         let sessions = stored::list(&server).await;
-        // The views show them with the next reading, so that a pipe gets one state in each interval.
+        // The views show them with the next reading.
         states.send_if_modified(|state| {
             state.stored_sessions = sessions;
             false

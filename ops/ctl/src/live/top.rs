@@ -6,9 +6,9 @@ use std::time::{Duration, UNIX_EPOCH};
 use indicatif::{BinaryBytes, HumanCount};
 use serde_json::Value;
 
-use super::LiveState;
 use super::dashboard::{Dashboard, list};
 use super::terminal::{FullScreen, TerminalEvent};
+use super::{LiveState, StateReader};
 use crate::cluster::usage::UsageColumns;
 use crate::failure::Outcome;
 use crate::output::{aligned, cell, millis, rows, table};
@@ -22,11 +22,12 @@ const GAP: usize = 4;
 
 /// `top`
 pub async fn run(server: &Server, interval: Duration) -> Outcome {
-    let mut states = super::start(server, interval).await?;
+    let mut reader = StateReader::start(server, interval).await?;
     if !server.out.json
         && io::stdout().is_terminal()
         && let Some(mut screen) = FullScreen::enter()?
     {
+        let mut states = reader.in_background();
         let mut dashboard = Dashboard::default();
         loop {
             let state = states.borrow_and_update().clone();
@@ -41,12 +42,11 @@ pub async fn run(server: &Server, interval: Duration) -> Outcome {
             }
         }
     }
+    // A pipe that is behind delays the next reading, so it misses no state and no traffic.
     loop {
-        let state = states.borrow_and_update().clone();
-        server.out.print_as("top", state.to_json(), |_| text(&state, PIPE_COLUMNS))?;
+        server.out.print_as("top", reader.state.to_json(), |_| text(&reader.state, PIPE_COLUMNS))?;
         server.out.line("")?;
-        // Cannot fail: the sender exists as long as this receiver.
-        let _ = states.changed().await;
+        reader.advance().await;
     }
 }
 

@@ -226,7 +226,7 @@ def machine() -> None:
     driver = "none" if IS_TEST else subprocess.run(query, capture_output=True, text=True, check=True).stdout.strip()
     row(
         "machine",
-        GPU=", ".join(gpu["name"] for gpu in found["gpus"]) or found["problem"],
+        GPU=", ".join(gpu["name"] for gpu in found["gpus"]),
         driver_and_PCIe=driver,
         CPUs=f"{len(cpus)} x {cpus[0] if cpus else platform.machine()}",
         memory=f"{memory} GiB",

@@ -26,7 +26,7 @@ struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Show the driver, the GPUs, and how reads from NVMe reach them. A host without a GPU is no failure
+    /// Show the driver, the GPUs, and how reads from NVMe reach them. The exit code is 1 if no GPU can be used
     Probe,
     /// Keep blocks in the memory of GPUs. All engines of this host share them, also after a restart
     #[command(after_help = examples(&[
@@ -62,7 +62,7 @@ fn run(args: &Args) -> Result<bool, Box<dyn std::error::Error>> {
         Command::Probe => {
             let host = probe();
             print(args.json, &host, &host.to_string())?;
-            Ok(true)
+            Ok(!host.gpus.is_empty())
         }
         Command::Serve(args) => {
             serve(args)?;

@@ -39,14 +39,14 @@ fn probe_shows_the_gpus_and_how_disks_reach_them() {
 }
 
 #[test]
-fn a_host_without_a_gpu_is_no_failure_and_gets_the_reason() {
+fn a_host_without_a_gpu_fails_and_gets_the_reason() {
     let (output, text) = agent(&fake_driver(), &["probe"], &[("FAKE_CUDA_DEVICES", "0")]);
-    assert!(output.status.success() && text.contains("has found no GPU"), "{text}");
+    assert!(output.status.code() == Some(1) && text.contains("has found no GPU"), "{text}");
     let (output, text) = agent(&fake_driver(), &["selftest"], &[("FAKE_CUDA_DEVICES", "0")]);
     assert!(!output.status.success() && text.contains("has found no GPU"), "{text}");
     // The stub of the CUDA toolkit fails in this way.
     let (output, text) = agent(&fake_driver(), &["probe"], &[("FAKE_CUDA_FAIL", "cuInit:1:34")]);
-    assert!(output.status.success() && text.contains("LD_LIBRARY_PATH"), "{text}");
+    assert!(output.status.code() == Some(1) && text.contains("LD_LIBRARY_PATH"), "{text}");
 }
 
 #[test]
@@ -84,7 +84,10 @@ fn an_old_driver_without_all_functions_is_an_error_and_no_panic() {
     compiler.args(["-shared", "-fPIC", "-Wl,-soname,libcuda.so.1", "-o"]).args([&library, &source]);
     assert!(compiler.status().unwrap().success());
     let (output, text) = agent(&library, &["probe"], &[]);
-    assert!(output.status.success() && text.contains("too old") && text.contains("cuDriverGetVersion"), "{text}");
+    assert!(
+        output.status.code() == Some(1) && text.contains("too old") && text.contains("cuDriverGetVersion"),
+        "{text}"
+    );
 }
 
 #[test]

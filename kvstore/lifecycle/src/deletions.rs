@@ -256,10 +256,26 @@ impl Deletions {
         }
         // Otherwise it ends like an expired session, which takes only its own copy with it.
         let ended = Session { changed_ms: u64::MAX, ..session.clone() };
-        ports.log.change(OutdatedCopies::command(place.name.namespace, &ended, ports.new_uid())).await?;
+        ports.log.change(OutdatedCopies::command(&place.name, &ended, ports.new_uid())).await?;
         let outcome = ports.log.change(SessionCommand::Delete { name: place.name.clone() }).await?;
         self.folder_gc.visit_soon(place.folder, Some((place.name.clone(), ended.revision())));
         Ok(outcome == SessionOutcome::Deleted(true))
+    }
+
+    /// Queues the deletion of outdated copies whose sessions have expired. A leader that has crashed may have left them, and since they
+    /// do not know of the expiry, they would stay for good and bring their sessions back.
+    pub async fn resume_expiries(&self) -> Result<()> {
+        let ports = &self.ports;
+        ports.log.barrier().await?;
+        for namespace in ports.log.namespaces() {
+            let ended = OutdatedCopies::ended(&ports.log.table(), namespace.id);
+            for (name, revision) in ended {
+                if let Ok(place) = ports.place(&name) {
+                    self.folder_gc.visit_soon(place.folder, Some((name, revision)));
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Deletes the copies and the branches of a session that has expired, or with `owns_namespace` the folder of its namespace. A copy

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use kvkeep_archive::{CurrentBlocks, Scope};
 use kvkeep_core::catalogue::NamespaceRecord;
-use kvkeep_core::session::{Declared, Session, SessionCommand, SessionId, SessionName, SessionTable};
+use kvkeep_core::session::{Declared, Session, SessionCommand, SessionId, SessionName, SessionRevision, SessionTable};
 use kvkeep_core::{ErrorKind, Handle, NamespaceId, Result, TenantId, WeightsVersion};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -194,16 +194,20 @@ impl LostFolder {
 
 /// The record that a session which is about to expire has changed since its last upload. Its copy can have a longer time to live, and
 /// would return in its place until the expiry has deleted it. The record is true even if a client changes the session in time.
+/// It also names the session, so that the next leader can finish the expiry after a crash.
 pub struct OutdatedCopies;
 
 impl OutdatedCopies {
     /// Time for which a record is kept, in milliseconds.
     const TTL_MS: u64 = 1_200_000;
+    /// The attribute with the id of the session. Releases up to 0.5 do not write it.
+    const SESSION_ATTRIBUTE: &str = "session";
 
     /// Returns the command that records that all copies of a session with an older state than this one are outdated.
-    pub fn command(namespace: NamespaceId, session: &Session, uid: u64) -> SessionCommand {
-        let name = name(namespace, &format!("outdated {:016x} {}", session.uid, session.changed_ms));
-        let declared = Declared { ttl_ms: Self::TTL_MS, ..Declared::default() };
+    pub fn command(of: &SessionName, session: &Session, uid: u64) -> SessionCommand {
+        let name = name(of.namespace, &format!("outdated {:016x} {}", session.uid, session.changed_ms));
+        let attributes = [(Self::SESSION_ATTRIBUTE.to_owned(), of.id.as_str().to_owned())].into();
+        let declared = Declared { ttl_ms: Self::TTL_MS, attributes, ..Declared::default() };
         SessionCommand::Open {
             name,
             tenant: session.tenant,
@@ -212,6 +216,19 @@ impl OutdatedCopies {
             declared,
             from: None,
         }
+    }
+
+    /// Returns the sessions of a namespace that have a record and have left the cluster, each with its newest outdated state.
+    pub(crate) fn ended(table: &SessionTable, namespace: NamespaceId) -> Vec<(SessionName, SessionRevision)> {
+        let read = |ending: &str| {
+            let (uid, changed_ms) = ending.split_once(' ')?;
+            let uid = u64::from_str_radix(uid, 16).ok().filter(|uid| !table.has_uid(*uid))?;
+            let changed_ms = changed_ms.parse::<u64>().ok()?.checked_sub(1)?;
+            let record = table.get(&name(namespace, &format!("outdated {ending}")))?;
+            let id = SessionId::new(record.attributes.get(Self::SESSION_ATTRIBUTE)?).ok()?;
+            Some((SessionName { namespace, id }, SessionRevision { uid, changed_ms, appends: 0, blocks: 0, tokens: 0 }))
+        };
+        endings(table, namespace, "outdated ").filter_map(read).collect()
     }
 
     /// Returns whether the state of a session with this time of its last change is outdated.

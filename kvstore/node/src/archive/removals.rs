@@ -289,6 +289,11 @@ impl SessionExpiry for Removals {
             .map_or_else(|| self.blocks.clock.trusted_unix_ms(), |lifecycle| lifecycle.ownership.passed_ms())
     }
 
+    async fn resume(&self) -> Result<()> {
+        let Some(lifecycle) = &self.lifecycle else { return Ok(()) };
+        lifecycle.deletions.resume_expiries().await
+    }
+
     async fn let_leave(&self, names: Vec<SessionName>) -> Result<u64> {
         let Some(lifecycle) = &self.lifecycle else { return Ok(0) };
         lifecycle.departures.let_leave(names).await

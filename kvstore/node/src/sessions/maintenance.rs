@@ -25,6 +25,8 @@ pub(crate) trait SessionExpiry: Send + Sync {
     fn passed_ms(&self) -> u64;
     /// Deletes what else belongs to a session that has expired. It gets its last revision, if that is known.
     async fn expired(&self, name: &SessionName, revision: Option<SessionRevision>) -> Result<()>;
+    /// Continues the expiries that a former leader may not have finished.
+    async fn resume(&self) -> Result<()>;
     /// Lets sessions leave for the archive before their time, and returns how many have left.
     async fn let_leave(&self, names: Vec<SessionName>) -> Result<u64>;
 }
@@ -39,9 +41,13 @@ impl Sessions {
         // A server that only runs briefly would otherwise never finish a deletion.
         let first = if self.erasures.due().is_empty() { every } else { Duration::ZERO };
         let mut next_gc = tokio::time::Instant::now() + first;
+        let mut has_resumed = false;
         while self.replicas.pause(EXPIRE_EVERY).await {
             self.hints.prefetch_due().await;
-            if let Err(error) = self.expire_sessions(&*expiry).await {
+            self.pins.keep_within_shares().await;
+            // The order matters: the records of unfinished expiries expire too.
+            has_resumed = self.group.consensus().leads() && (has_resumed || expiry.resume().await.is_ok());
+            if has_resumed && let Err(error) = self.expire_sessions(&*expiry).await {
                 tracing::warn!(%error, "cannot delete expired sessions");
             }
             if tokio::time::Instant::now() >= next_gc {
@@ -84,7 +90,7 @@ impl Sessions {
         };
         let changed = due.iter().filter(|(_, session)| self.has_archive && !session.residence.is_archived);
         let records = changed.map(|(name, session)| async {
-            self.group.change(&OutdatedCopies::command(name.namespace, session, rand::random::<u64>().max(1))).await
+            self.group.change(&OutdatedCopies::command(name, session, rand::random::<u64>().max(1))).await
         });
         if let Err(error) = futures_util::future::try_join_all(records).await {
             tracing::debug!(%error, "an outdated copy of an expired session can return until it is deleted");

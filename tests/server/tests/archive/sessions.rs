@@ -138,6 +138,31 @@ async fn deleted_and_expired_sessions_and_removed_namespaces_leave_no_object_alt
     assert_eq!(vault.files(""), [] as [std::path::PathBuf; 0]);
 }
 
+/// The copy never learns of the time to live, so nothing in the archive says that it must go.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_expiry_that_a_crash_interrupts_still_deletes_the_copy_and_unfinished_uploads() {
+    let vault = Vault::new();
+    let call = Call::default();
+    let mut node = Node::start(vault.options());
+    let ns = engine(&node).await;
+    session(&ns, "expired", 1, 10).await;
+    archived(&node).await;
+    fs::write(format!("{}#1", vault.files("")[0].display()), "an upload that was killed").unwrap();
+    vault.unmount();
+    let short_lived = OpenSession { ttl: Some(Duration::from_millis(1)), ..durable() };
+    ns.sessions().open("expired", &short_lived, &call).await.unwrap();
+    eventually("the session expires", async || ask(&node, "status")["counters"]["kvkeep_sessions_expired_total"] == 1)
+        .await;
+    node.kill();
+    vault.mount();
+    node.restart();
+    eventually("its files are deleted", async || match vault.files("") {
+        files if files.is_empty() => Ok(()),
+        files => Err(files),
+    })
+    .await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_damaged_copy_is_reported_and_gives_the_blocks_before_the_damage_and_no_wrong_byte() {
     let vault = Vault::new();

@@ -6,9 +6,8 @@
 use std::collections::BTreeMap;
 
 use kvkeep_core::Durability;
+pub use kvkeep_core::session::PERSISTENT_ATTRIBUTE;
 
-/// The attribute of a persistent session. Its value is `true`.
-pub const PERSISTENT_ATTRIBUTE: &str = "kvkeep.persistent";
 /// The feature of a server that has persistent sessions.
 pub const PERSISTENT_FEATURE: &str = "persistent_sessions";
 

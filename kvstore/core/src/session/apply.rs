@@ -9,12 +9,18 @@ use super::implicit::IMPLICIT_ATTRIBUTE;
 use super::stored::{self, Piece};
 use super::table::{SessionTable, Write};
 use super::{
-    Declared, GrownFrom, MAX_BLOCKS, MAX_MANIFESTS_BLOCKS, MAX_SESSIONS, MAX_TEXTS, Manifest, RUN_BLOCKS, Replica,
-    Residence, Session, SessionId, SessionName, SessionRevision, TokenBlock,
+    Declared, GrownFrom, MAX_BLOCKS, MAX_MANIFESTS_BLOCKS, MAX_SESSIONS, MAX_TEXTS, Manifest, PERSISTENT_ATTRIBUTE,
+    RUN_BLOCKS, Replica, Residence, Session, SessionId, SessionName, SessionRevision, TokenBlock,
 };
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{Digest, TenantId, WeightsVersion};
 use crate::types::Durability;
+
+/// Returns the durability of a session as its clients name it.
+fn durability_word(durability: Durability, attributes: &BTreeMap<String, String>) -> &'static str {
+    let is_persistent = attributes.get(PERSISTENT_ATTRIBUTE).is_some_and(|value| value == "true");
+    if durability == Durability::Cached && is_persistent { "persistent" } else { durability.word() }
+}
 
 /// What an append adds to a session, and what it expects of it. [`SessionCommand::Append`] describes the fields.
 #[derive(Clone, Copy)]
@@ -188,8 +194,8 @@ impl SessionTable {
             {
                 return Err(Error::new(ErrorKind::Conflict, "the session exists with another durability")
                     .with("session", &name.id)
-                    .with("durability", there.declared_durability())
-                    .with("asked", durability));
+                    .with("durability", durability_word(there.declared_durability(), &there.attributes))
+                    .with("asked", durability_word(durability, &declared.attributes)));
             }
             // A session with another parent is another session, even if the name is the same.
             let other = |parent: &SessionId, cut: &SessionCut| {
@@ -250,7 +256,7 @@ impl SessionTable {
                     ErrorKind::InvalidArgument,
                     "a fork cannot be more durable than its parent; open a new durable session and append the blocks",
                 )
-                .with("durability", parent.durability)
+                .with("durability", durability_word(parent.durability, &parent.attributes))
                 .with("asked", durability));
             }
             // The blocks of the fork were computed with the parent's weights, even if the client has others.

@@ -62,6 +62,8 @@ pub use residence::{Residence, needs_archived_blocks};
 pub use revision::{EXPECTED_REVISION, GrownFrom, SessionRevision, has_other_revision};
 pub use table::{SessionTable, Write};
 
+/// The attribute that makes a `cached` session persistent. Its value is `true`.
+pub const PERSISTENT_ATTRIBUTE: &str = "kvkeep.persistent";
 /// Maximum length of a session id, in bytes.
 pub const MAX_SESSION_ID_BYTES: usize = 256;
 /// Maximum size of the attributes of one session, in bytes of keys and values together.

@@ -42,6 +42,17 @@ async fn a_power_cut_loses_the_blocks_of_a_cached_session_but_not_of_a_persisten
 }
 
 #[tokio::test]
+async fn errors_call_a_persistent_session_persistent() {
+    let node = Node::start(Options::default());
+    let sessions = namespace(&node).await.sessions();
+    let call = Call::default();
+    sessions.open("a", &persistent(), &call).await.unwrap();
+    let durable = OpenSession::default().with_kind(SessionKind::Durable);
+    let error = is_refused(sessions.open("a", &durable, &call).await, ErrorKind::Conflict).to_string();
+    assert!(error.contains("durability=persistent") && !error.contains("cached"), "{error}");
+}
+
+#[tokio::test]
 async fn the_kind_and_the_attributes_of_a_session_do_not_displace_each_other() {
     let node = Node::start(Options::default());
     let sessions = namespace(&node).await.sessions();

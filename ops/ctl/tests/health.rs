@@ -110,6 +110,7 @@ async fn the_only_holder_of_a_session_is_not_removed_by_accident_and_its_loss_is
     assert_says(first, "cluster status", 1, "DEGRADED: 1 session has lost blocks or token ids");
     assert!(!ctl(first, "cluster status").1.contains("wait:"), "no wait brings the session back");
     assert_says(first, "fsck", 4, "chat");
+    assert_says(first, "--json session show chat", 0, r#""missing_blocks":4"#);
     assert_says(first, "session delete --yes chat", 0, "");
     assert_eq!(wait_for(first, "cluster status", "OK: "), 0);
 }
@@ -121,6 +122,9 @@ async fn a_node_names_the_holders_of_a_session_that_it_does_not_store_and_export
     store_session(&cluster.nodes[1]).await;
     let first = &cluster.nodes[0];
     assert_says(first, "session explain chat", 0, "not on this node, but on the nodes 2");
+    let remote = r#""missing_blocks":0,"tiers":[{"tier":"remote","blocks":4,"bytes":null}],"missing":[]"#;
+    assert_says(first, "--json session show chat", 0, remote);
+    assert!(!ctl(first, "session explain chat").1.contains("evicted"));
     let export = format!("--json session export chat {}", first.beside("chat.kvsession").display());
     assert_says(first, &export, 0, &format!("\"bytes\":{}", 4 * BYTES));
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
-use kvkeep_cluster::sessions::LocalBlocks as _;
+use kvkeep_cluster::sessions::{LocalBlocks as _, OtherNodes as _};
 use kvkeep_core::catalogue::NamespaceRecord;
 use kvkeep_core::session::{Session, SessionName};
 use kvkeep_core::{Digest, Durability, Key, MissReason, PartId, PartStatus, Tier};
@@ -90,13 +90,18 @@ impl Sessions {
         }
     }
 
-    /// Explains the missing blocks of a durable session that other nodes store.
+    /// Marks the blocks of a durable session that this node lacks as remote, if other nodes store them.
     pub(crate) fn name_holders(&self, name: &SessionName, session: &Session, blocks: &mut [v1::ManifestBlock]) {
-        let holders: Vec<_> = session.complete_replicas().collect();
+        let members = self.replicas.members();
+        let holders: Vec<_> = session.complete_replicas().filter(|node| members.get(*node).is_some()).collect();
         if self.replicas.needs_blocks(name, session) && !holders.is_empty() && !holders.contains(&self.group.member()) {
             let nodes = holders.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
             let why = format!("it is not on this node, but on the nodes {nodes}: a restore loads it");
-            blocks.iter_mut().filter(|block| !block.why.is_empty()).for_each(|block| block.why.clone_from(&why));
+            for block in blocks.iter_mut().filter(|block| !block.why.is_empty()) {
+                block.tier = convert::tier_to_proto(Tier::Remote);
+                block.reason = convert::reason_opt_to_proto(None);
+                block.why.clone_from(&why);
+            }
         }
     }
 }

@@ -172,7 +172,7 @@ pub struct ManifestBlock {
     pub key: Option<Bytes>,
     /// Worst status of all parts.
     pub status: PartStatus,
-    /// Slowest tier from which a part must be read.
+    /// Slowest tier from which a part must be read. It is `Remote` for a miss if other nodes store the block.
     pub tier: Option<Tier>,
     /// The tiers that have a complete copy of the block, fastest first.
     pub tiers: Vec<Tier>,

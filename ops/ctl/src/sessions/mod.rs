@@ -158,10 +158,11 @@ async fn list(server: &Server, args: &ListArgs) -> Outcome {
 }
 
 /// Adds the numbers of blocks by tier, and of missing blocks by reason. A block counts for each tier that has a copy.
+/// The server does not know the size of those that only other nodes store.
 fn add_counts(session: &mut Value, blocks: &[ManifestBlock]) {
     let (mut tiers, mut missing) = (BTreeMap::<_, (u64, u64)>::new(), BTreeMap::<_, u64>::new());
     for block in blocks {
-        if block.is_here() {
+        if block.is_here() || block.tier == Some(Tier::Remote) {
             for tier in copies(block) {
                 let (count, bytes) = tiers.entry(tier).or_default();
                 *count += 1;
@@ -172,8 +173,8 @@ fn add_counts(session: &mut Value, blocks: &[ManifestBlock]) {
         }
     }
     session["missing_blocks"] = missing.values().sum::<u64>().into();
-    session["tiers"] =
-        tiers.iter().map(|(tier, (blocks, bytes))| json!({ "tier": tier, "blocks": blocks, "bytes": bytes })).collect();
+    let of_tier = |(tier, (blocks, bytes)): (Tier, (u64, u64))| json!({ "tier": tier, "blocks": blocks, "bytes": (tier != Tier::Remote).then_some(bytes) });
+    session["tiers"] = tiers.into_iter().map(of_tier).collect();
     session["missing"] = missing.iter().map(|(reason, n)| json!({ "reason": reason, "blocks": n })).collect();
 }
 

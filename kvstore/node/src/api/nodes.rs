@@ -16,7 +16,7 @@ use super::members::MembersApi;
 use crate::catalogue::Registry;
 use crate::cluster::ClusterMember;
 use crate::sessions::Sessions;
-use crate::sessions::health::{SessionHealth, problem};
+use crate::sessions::health::{SessionHealth, is_full_quota, problem};
 use votes::is_present;
 
 /// Serves the requests about the nodes of the cluster.
@@ -71,8 +71,8 @@ impl NodesApi {
     }
 
     /// Asks all present nodes at once, and fills in their usage or marks them as unreachable. Returns the problems that only one of
-    /// the other nodes knows of.
-    async fn ask_nodes(&self, call: &ApiCall, nodes: &mut [v1::NodeInfo]) -> Vec<v1::Problem> {
+    /// the other nodes knows of, each with that node.
+    async fn ask_nodes(&self, call: &ApiCall, nodes: &mut [v1::NodeInfo]) -> Vec<(u64, v1::Problem)> {
         let Some(cluster) = &self.cluster else { return Vec::new() };
         // A node that hangs must not use up the time for the reply.
         let limit = call.deadline.saturating_duration_since(Instant::now()) / 3;
@@ -90,9 +90,7 @@ impl NodesApi {
                 continue;
             };
             node.usage = Some(usage::usage_of(&status));
-            let of_node =
-                |found: v1::Problem| problem(format!("node {}: {}", node.node, found.problem), found.next_step);
-            problems.extend(status.session_problems.into_iter().map(of_node));
+            problems.extend(status.session_problems.into_iter().map(|found| (node.node, found)));
         }
         problems
     }
@@ -128,9 +126,20 @@ impl NodesApi {
         let of_others = self.ask_nodes(call, &mut nodes).await;
         let has_majority =
             self.catalogue.group().barrier().await.is_ok() && self.sessions.group.consensus().barrier().await.is_ok();
-        let SessionHealth { copies, shared, own, warnings, .. } = self.inspect_api.session_health(false).await;
+        let SessionHealth { copies, shared, own, of_tenants, mut warnings, .. } =
+            self.inspect_api.session_health(false).await;
         let groups = [self.catalogue.group().members().await?, self.sessions.group.consensus().members().await?];
-        let problems = [shared, votes::removed_voters(&groups, &nodes), own, of_others].concat();
+        let mut problems = [shared, votes::removed_voters(&groups, &nodes)].concat();
+        // What a tenant does to itself breaks no promise of the cluster, and must not hold up its maintenance.
+        warnings.extend(of_tenants);
+        for found in own {
+            let list = if is_full_quota(&found) { &mut warnings } else { &mut problems };
+            list.push(found);
+        }
+        for (node, found) in of_others {
+            let list = if is_full_quota(&found) { &mut warnings } else { &mut problems };
+            list.push(problem(format!("node {node}: {}", found.problem), found.next_step));
+        }
         // The count relies on heartbeats, so it includes the copies on a node that has only just failed.
         let has_just_failed =
             |node: &&v1::NodeInfo| node.state == "unreachable" && cluster.connections.answers(MemberId(node.node));

@@ -32,10 +32,18 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 const MANY_SESSIONS: usize = 50_000;
 /// A count of many sessions is reused for this many times the time that it took.
 const REUSE_FACTOR: u32 = 20;
+/// Tenants with a full quota that get a problem of their own. The others share one, so that a reply stays small.
+const NAMED_TENANTS: usize = 10;
 
 /// Makes a problem.
 pub(crate) fn problem(problem: impl Into<String>, next_step: impl Into<String>) -> v1::Problem {
     v1::Problem { problem: problem.into(), next_step: next_step.into() }
+}
+
+/// Whether a problem that a node has reported of itself concerns only a tenant's quota. Only its text shows that, since nodes of all
+/// releases send it among their other problems.
+pub(crate) fn is_full_quota(found: &v1::Problem) -> bool {
+    found.problem.starts_with("tenant ")
 }
 
 /// How many sessions have enough copies on nodes that answer.
@@ -101,6 +109,17 @@ pub(super) fn is_lost(session: &Session, members: &Members) -> bool {
     session.complete_replicas().all(|node| members.get(node).is_none()) && possible_holders(session, members).is_empty()
 }
 
+fn sessions_at_limit(count: u64) -> Option<v1::Problem> {
+    (count > 0).then(|| {
+        problem(
+            format!(
+                "{count} sessions cannot be appended to: they have {MAX_BLOCKS} blocks, or {MAX_TEXTS} appends with token ids"
+            ),
+            "continue them under new ids, and close or delete them",
+        )
+    })
+}
+
 /// The state of the sessions at one moment.
 #[derive(Default)]
 pub(crate) struct SessionHealth {
@@ -110,6 +129,8 @@ pub(crate) struct SessionHealth {
     pub(crate) shared: Vec<v1::Problem>,
     /// Problems that only this node knows of.
     pub(crate) own: Vec<v1::Problem>,
+    /// Problems that a tenant has caused for itself, and that every node can see.
+    pub(crate) of_tenants: Vec<v1::Problem>,
     /// What an operator should know, although it breaks no guarantee.
     pub(crate) warnings: Vec<v1::Problem>,
     lacks_leader: bool,
@@ -130,7 +151,14 @@ impl SessionHealth {
         let short = (short > 0)
             .then(|| problem(format!("{short} durable {have} fewer than {} copies", self.copies.wanted), more));
         let stopped = self.lacks_leader.then(|| problem("sessions cannot be changed: the cluster has no leader", more));
-        self.shared.iter().cloned().chain(stopped).chain(self.own.iter().cloned()).chain(short).collect()
+        self.shared
+            .iter()
+            .chain(&self.of_tenants)
+            .cloned()
+            .chain(stopped)
+            .chain(self.own.iter().cloned())
+            .chain(short)
+            .collect()
     }
 }
 
@@ -254,6 +282,7 @@ impl SessionChecks {
         };
         SessionHealth {
             shared: self.shared_problems(&copies),
+            of_tenants: Vec::from_iter(sessions_at_limit(copies.at_limit)),
             copies,
             own,
             warnings: Vec::from_iter(self.differing_setting()),
@@ -337,15 +366,6 @@ impl SessionChecks {
             };
             problems.push(problem(format!("durable sessions cannot be appended to: {what}"), next_step));
         }
-        if copies.at_limit > 0 {
-            problems.push(problem(
-                format!(
-                    "{} sessions cannot be appended to: they have {MAX_BLOCKS} blocks, or {MAX_TEXTS} appends with token ids",
-                    copies.at_limit
-                ),
-                "continue them under new ids, and close or delete them",
-            ));
-        }
         problems
     }
 
@@ -370,11 +390,17 @@ impl SessionChecks {
             let quota = self.blocks.quotas.quota(*tenant, Level::Lower);
             quota.is_none_or(|(used, quota)| used > quota / 2)
         };
-        let full = self.blocks.quotas.full().into_iter().filter(is_full).map(|tenant| {
+        let full = self.blocks.quotas.full().into_iter().filter(is_full);
+        let mut names: Vec<_> = full.map(|tenant| self.catalogue.tenant_name(tenant)).collect();
+        names.sort_unstable();
+        if names.len() > NAMED_TENANTS + 1 {
+            let others = names.split_off(NAMED_TENANTS);
+            names.push(format!("{} and {} more", others[0], others.len() - 1));
+        }
+        let full = names.into_iter().map(|name| {
             problem(
                 format!(
-                    "tenant {}: durable blocks were refused, because its part of NVMe is full of blocks that cannot be evicted",
-                    self.catalogue.tenant_name(tenant)
+                    "tenant {name}: durable blocks were refused, because its part of NVMe is full of blocks that cannot be evicted"
                 ),
                 "run its engines with --persistent instead of --durable, free its KV cache with `kvkeep namespace drop-blocks NAME`, \
                  which keeps all token ids, or raise the quota (kvkeep tenant set-quota)",

@@ -47,11 +47,14 @@ pub fn describe(now: &Reading, before: Option<&Reading>, cluster: Option<&Outcom
     let reply = &now.reply;
     let verdict = cluster.and_then(|reply| reply.as_ref().ok()).unwrap_or(&Value::Null);
     let problem = |problem: &str, next_step: Option<&str>| json!({ "problem": problem, "next_step": next_step });
-    let of_cluster = verdict["problems"].as_array().map_or(&[][..], Vec::as_slice);
+    let listed = |name: &str| verdict[name].as_array().into_iter().flatten();
+    let warned =
+        listed("warnings").map(|found| json!({ "problem": found["warning"], "next_step": found["next_step"] }));
+    let of_cluster: Vec<_> = listed("problems").cloned().chain(warned).collect();
     // The server warns of some problems of its cluster too, but without their next step.
     let is_repeated = |warning: &str| of_cluster.iter().any(|of| of["problem"].as_str() == warning.split(';').next());
     let warnings = reply.warnings.iter().filter(|warning| !is_repeated(warning));
-    let mut problems: Vec<_> = warnings.map(|warning| problem(warning, None)).chain(of_cluster.to_vec()).collect();
+    let mut problems: Vec<_> = warnings.map(|warning| problem(warning, None)).chain(of_cluster.clone()).collect();
     if let Some(Err(failure)) = cluster {
         problems.push(problem("the state of the cluster is unknown", Some(&failure.message)));
     }

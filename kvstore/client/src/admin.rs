@@ -13,6 +13,8 @@ use crate::started_call::StartedCall;
 
 /// Longest wait of one request for a running `fsck`, in milliseconds.
 const FSCK_STEP_MS: u32 = 10_000;
+/// Number of namespaces that one request asks for.
+const NAMESPACES_PAGE: u32 = 2048;
 
 /// Calls for operators of a node. They need the admin right.
 #[derive(Clone)]
@@ -35,8 +37,17 @@ impl Admin {
 
     /// Returns all namespaces of the node.
     pub async fn namespaces(&self, call: &Call) -> Result<Vec<v1::NamespaceInfo>> {
-        let reply = self.client.shared.unary(call, |_| v1::ListNamespacesRequest {}).await?;
-        Ok(reply.namespaces)
+        let started = StartedCall::with_default(call, self.client.config().deadline);
+        let mut request = v1::ListNamespacesRequest { page_size: NAMESPACES_PAGE, ..Default::default() };
+        let mut all = Vec::new();
+        loop {
+            let page = self.client.shared.unary(&started.rest(), |_| request.clone()).await?;
+            all.extend(page.namespaces);
+            if page.next_page_token.is_empty() {
+                return Ok(all);
+            }
+            request.page_token = page.next_page_token;
+        }
     }
 
     /// Returns all tenants, with their quotas and their blocks on this node.
@@ -50,6 +61,11 @@ impl Admin {
         let request =
             |_| v1::SetTenantQuotaRequest { tenant: tenant.to_owned(), dram_quota_bytes: dram, nvme_quota_bytes: nvme };
         self.client.shared.unary(call, request).await.map(|_| ())
+    }
+
+    /// Removes a tenant with its quotas. Fails with `Conflict` if it has a namespace or a token.
+    pub async fn remove_tenant(&self, tenant: &str, call: &Call) -> Result<()> {
+        self.client.shared.unary(call, |_| v1::RemoveTenantRequest { tenant: tenant.to_owned() }).await.map(drop)
     }
 
     /// Returns at most `limit` leases, and their total number.

@@ -7,6 +7,7 @@
 
 mod members;
 mod quotas;
+mod tenants;
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -26,6 +27,10 @@ pub const MAX_NAMESPACES_PER_TENANT: usize = 1024;
 pub const MAX_MEMBERS: usize = 64;
 /// Name of tenant 0, which every store has.
 pub const DEFAULT_TENANT: &str = "default";
+/// A number that no tenant ever gets, so that a client with it owns nothing and can create nothing.
+pub const NO_TENANT: TenantId = TenantId(u32::MAX);
+/// The [version](CatalogueCommand::VERSION) of [`CatalogueCommand::RemoveTenant`].
+pub const REMOVE_TENANT_VERSION: u32 = 8;
 
 /// A registered (tenant, layout, name) and the current version of its weights.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -207,14 +212,19 @@ pub enum CatalogueCommand {
     },
     /// Sets the quota of a tenant, or removes it.
     SetQuota(TenantQuota),
+    /// Removes a tenant that has no namespace, with its quota. Its name can be used again, its number cannot.
+    RemoveTenant {
+        /// Its number.
+        tenant: TenantId,
+    },
 }
 
 impl CatalogueCommand {
     /// Version of the list of commands that this program can apply. 1: with `SetQuota`. 2: with short digests and
     /// `near_row_values`. 3: with `SessionCommand::Replace`. 4: with idle sessions. 5: with an owner of the archive, its marks and
     /// its objects of version 2. 6: with `RemoveSpareMember`, `RestoreMember` and `ReplaceMember`. 7: with implicit sessions. 8: with
-    /// edits and conditions. A node that receives an unknown command stops to apply commands. So a new command is refused until all
-    /// nodes have its version.
+    /// edits, conditions and `RemoveTenant`. A node that receives an unknown command stops to apply commands. So a new command is
+    /// refused until all nodes have its version.
     pub const VERSION: u32 = 8;
 }
 
@@ -233,6 +243,8 @@ pub enum CatalogueOutcome {
     Member(MemberId),
     /// Result of [`CatalogueCommand::SetQuota`]: the tenant.
     Quota(TenantId),
+    /// Result of [`CatalogueCommand::RemoveTenant`]: its number.
+    RemovedTenant(TenantId),
 }
 
 /// Result of a registration.
@@ -253,7 +265,7 @@ pub struct CatalogueParts {
     pub secret: DigestKey,
     /// The number of the next namespace.
     pub next_namespace: u32,
-    /// Names of tenants; index = tenant id.
+    /// Names of tenants; index = tenant id. That of a removed tenant is empty.
     pub tenants: Vec<String>,
     /// All namespaces, in any order.
     pub namespaces: Vec<NamespaceRecord>,
@@ -273,7 +285,7 @@ fn corrupt(why: &'static str) -> Error {
 #[derive(Clone, Debug)]
 pub struct Catalogue {
     secret: DigestKey,
-    /// Index = tenant id.
+    /// Index = tenant id. The name of a removed tenant is empty.
     tenants: Vec<String>,
     tenant_ids: BTreeMap<String, TenantId>,
     namespaces: BTreeMap<NamespaceId, NamespaceRecord>,
@@ -309,8 +321,9 @@ impl Catalogue {
         if tenants.first().map(String::as_str) != Some(DEFAULT_TENANT) {
             return Err(corrupt("the default tenant is missing"));
         }
-        let tenant_ids: BTreeMap<_, _> = tenants.iter().cloned().zip((0..).map(TenantId)).collect();
-        if tenant_ids.len() != tenants.len() {
+        let present = tenants.iter().cloned().zip((0..).map(TenantId)).filter(|(name, _)| !name.is_empty());
+        let tenant_ids: BTreeMap<_, _> = present.clone().collect();
+        if tenant_ids.len() != present.count() {
             return Err(corrupt("two tenants have the same name"));
         }
         let mut catalogue = Self { tenants, tenant_ids, next_namespace, recovery, ..Self::new(secret) };
@@ -364,14 +377,14 @@ impl Catalogue {
         self.tenant_ids.get(name).copied()
     }
 
-    /// The names of all tenants, by id.
+    /// The names of all tenants, by id. Those of removed tenants are empty.
     pub fn tenants(&self) -> &[String] {
         &self.tenants
     }
 
     /// The name of a tenant.
     pub fn tenant_name(&self, id: TenantId) -> Option<&str> {
-        self.tenants.get(id.0 as usize).map(String::as_str)
+        self.tenants.get(id.0 as usize).map(String::as_str).filter(|name| !name.is_empty())
     }
 
     /// The number of the next namespace.
@@ -453,6 +466,7 @@ impl Catalogue {
             }
             CatalogueCommand::DrainMember { member, draining } => self.find_drained(*member, *draining),
             CatalogueCommand::SetQuota(quota) => self.find_quota(quota),
+            CatalogueCommand::RemoveTenant { tenant } => self.check_removable(*tenant).map(|()| None),
         }
     }
 
@@ -533,17 +547,8 @@ impl Catalogue {
                 self.set_quota(quota);
                 CatalogueOutcome::Quota(quota.tenant)
             }
+            CatalogueCommand::RemoveTenant { tenant } => self.remove_tenant(tenant),
         })
-    }
-
-    fn find_tenant(&self, name: &str) -> Result<Option<CatalogueOutcome>> {
-        check_text("tenant", name)?;
-        let found = self.tenant(name);
-        if found.is_none() && self.tenants.len() >= MAX_TENANTS {
-            return Err(Error::new(ErrorKind::TooLarge, "the store has the maximum number of tenants")
-                .with("max_tenants", MAX_TENANTS));
-        }
-        Ok(found.map(CatalogueOutcome::Tenant))
     }
 
     fn find_namespace(
@@ -553,9 +558,7 @@ impl Catalogue {
         layout: &KvLayout,
         weights_id: &str,
     ) -> Result<Option<CatalogueOutcome>> {
-        if self.tenant_name(tenant).is_none() {
-            return Err(Error::new(ErrorKind::InvalidArgument, "no such tenant").with("tenant", tenant));
-        }
+        self.check_tenant(tenant)?;
         check_text("name", name)?;
         check_text("weights_id", weights_id)?;
         layout.validate()?;

@@ -26,6 +26,8 @@ use crate::catalogue::{Registry, refuse_orphans, stored_cluster_id};
 use crate::clients::Clients;
 use crate::clients::auth::Authenticator;
 use crate::clients::connection::Instances;
+use crate::clients::grants::Grants;
+use crate::clients::last_replies::LastReplies;
 use crate::cluster::{Cluster, ClusterMember, ClusterTransport, joined, recovered_cluster};
 use crate::config::{Config, PolicyClock};
 use crate::read::ReadPath;
@@ -176,6 +178,7 @@ impl Node {
                 list_turns,
             },
             catalogue_api: CatalogueApi {
+                auth: Arc::clone(&clients.auth),
                 config: Arc::clone(&config),
                 blocks: Arc::clone(&blocks),
                 catalogue: Arc::clone(&catalogue),
@@ -210,6 +213,8 @@ impl Node {
             sessions: Arc::clone(&sessions),
             archive: archive.clone(),
             endpoints: OnceLock::new(),
+            grants: Grants::new(&blocks, cluster.as_ref().map(|cluster| &cluster.remote)),
+            last_replies: LastReplies::default(),
         });
         let node = Arc::new(Self {
             config,

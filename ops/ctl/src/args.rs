@@ -338,6 +338,13 @@ pub enum TenantCommand {
         #[arg(long, value_name = "SIZE", value_parser = quota)]
         nvme: Option<u64>,
     },
+    /// Remove a tenant that has no token and has stored nothing, such as a mistyped one, with its quotas
+    Remove {
+        /// Name of the tenant
+        name: String,
+        #[command(flatten)]
+        consent: Consent,
+    },
 }
 
 #[derive(Debug, Subcommand)]

@@ -116,6 +116,7 @@ async fn run(args: &Args, out: Output) -> Outcome {
         Command::Encryption(command) => encryption::run(server, command).await,
         Command::Tenant(TenantCommand::List) => tenants::list(server).await,
         Command::Tenant(TenantCommand::Show { name }) => tenants::show(server, name).await,
+        Command::Tenant(TenantCommand::Remove { name, consent }) => tenants::remove(server, name, *consent).await,
         Command::Tenant(TenantCommand::SetQuota { name, dram, nvme }) => {
             tenants::set_quota(server, name, *dram, *nvme).await
         }

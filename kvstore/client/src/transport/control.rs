@@ -67,6 +67,7 @@ calls! {
     "list_leases", Repeatable: admin.list_leases(ListLeasesRequest) -> ListLeasesReply;
     "list_tenants", Repeatable: admin.list_tenants(ListTenantsRequest) -> ListTenantsReply;
     "set_tenant_quota", Repeatable: admin.set_tenant_quota(SetTenantQuotaRequest) -> SetTenantQuotaReply;
+    "remove_tenant", Once: admin.remove_tenant(RemoveTenantRequest) -> RemoveTenantReply;
     "scrub", Repeatable: admin.scrub(ScrubRequest) -> ScrubReply;
     "fsck", Repeatable: admin.fsck(FsckRequest) -> FsckReply;
     "list_nodes", Repeatable: admin.list_nodes(ListNodesRequest) -> ListNodesReply;

@@ -21,9 +21,7 @@ impl Catalogue {
     }
 
     pub(super) fn find_quota(&self, quota: &TenantQuota) -> Result<Option<CatalogueOutcome>> {
-        if self.tenant_name(quota.tenant).is_none() {
-            return Err(Error::new(ErrorKind::InvalidArgument, "no such tenant").with("tenant", quota.tenant));
-        }
+        self.check_tenant(quota.tenant)?;
         if let Some(bytes) = quota.bytes.into_iter().flatten().find(|bytes| *bytes < MIN_QUOTA_BYTES) {
             return Err(Error::new(ErrorKind::InvalidArgument, "a quota has at least 1 MiB").with("bytes", bytes));
         }

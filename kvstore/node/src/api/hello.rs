@@ -1,5 +1,6 @@
 //! Hello: authenticates a connection, and returns properties and limits of the server.
 
+use kvkeep_core::catalogue::NO_TENANT;
 use kvkeep_core::{Error, ErrorKind, Result, Role, TenantId};
 use kvkeep_proto::{PROTOCOL_MAJOR, PROTOCOL_MINOR, v1};
 use kvkeep_store::failpoint;
@@ -54,9 +55,13 @@ impl Api {
     }
 
     /// Returns the tenant that a client has named, or its own if `named` is empty. The client must have [`role_to_act_for`] it.
+    /// An administrator whose own tenant does not fit into the catalogue gets [`NO_TENANT`], which is enough for an operator's calls.
     pub async fn acting_tenant(&self, identity: &Identity, named: &str) -> Result<TenantId> {
         if named.is_empty() {
-            return self.namespaces.tenant(&identity.tenant).await;
+            return match self.namespaces.tenant(&identity.tenant).await {
+                Err(error) if error.kind() == ErrorKind::TooLarge && identity.role == Role::Admin => Ok(NO_TENANT),
+                tenant => tenant,
+            };
         }
         self.catalogue.catch_up_if(self.catalogue.tenant_id(named).is_none()).await?;
         self.catalogue.tenant_id(named).ok_or_else(|| {
@@ -104,6 +109,7 @@ impl Api {
             may_map: via.may_map(&self.config.auth),
             may_register: matches!(via, Via::Unix { .. }),
             cluster_id: self.cluster.as_ref().map_or(0, |_| self.catalogue.first_cluster_id()),
+            connection_id: 0,
         }
     }
 

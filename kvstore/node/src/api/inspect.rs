@@ -28,7 +28,8 @@ use crate::catalogue::Registry;
 use crate::clients::Clients;
 use crate::clients::connection::Via;
 use crate::cluster::ClusterMember;
-use crate::config::{Config, machine};
+use crate::config::address::BlockListen;
+use crate::config::{Config, Listen, machine};
 use crate::sessions::Sessions;
 use crate::sessions::health::SessionHealth;
 use crate::sessions::manifest::sentence;
@@ -46,6 +47,8 @@ const MAX_PAGE: u32 = 4096;
 const MAX_LOOK: usize = 65_536;
 /// Maximum number of history entries in an explanation.
 const EXPLAIN_HISTORY: usize = 32;
+/// Maximum number of namespaces of one page. Each takes up to 4 KiB.
+const MAX_NAMESPACES: u32 = 2048;
 /// Maximum number of leases in one reply.
 const MAX_LEASES: u32 = 10_000;
 /// Number of labels in a status.
@@ -158,6 +161,7 @@ impl InspectApi {
             traffic: self.telemetry.models().into_iter().map(traffic_to_proto).collect(),
             has_tls: Some(self.config.listen.tls_cert.is_some()),
             plain_blocks: self.config.listen.plain_blocks,
+            no_tcp: !has_tcp(&self.config.listen),
             transports: self.cluster.as_ref().map(|cluster| cluster.remote.links.transports()),
             ..Default::default()
         })
@@ -415,7 +419,7 @@ impl InspectApi {
     pub async fn list_namespaces(
         &self,
         call: &ApiCall,
-        _: v1::ListNamespacesRequest,
+        request: v1::ListNamespacesRequest,
     ) -> Result<v1::ListNamespacesReply> {
         let info = |(n, usage): (&Arc<NamespaceRecord>, Usage)| v1::NamespaceInfo {
             namespace_id: n.id.0,
@@ -432,12 +436,19 @@ impl InspectApi {
         let mut namespaces = Vec::new();
         let mut all = self.blocks.views.all();
         all.retain(|namespace| call.role == Role::Admin || namespace.tenant == call.caller.tenant);
+        if !request.page_token.is_empty() {
+            let first = u32::from_le_bytes(request.page_token[..].try_into().map_err(|_| unknown_page())?);
+            all.retain(|namespace| namespace.id.0 >= first);
+        }
+        let page = page_size(request.page_size, u32::MAX, MAX_NAMESPACES);
+        let next_page_token = all.get(page).map_or_else(Bytes::new, |next| next.id.0.to_le_bytes().to_vec().into());
+        all.truncate(page);
         for slice in all.chunks(SLICE_KEYS) {
             let usages = slice.iter().map(|n| self.blocks.inventory.usage(n.handle()));
             namespaces.extend(slice.iter().zip(usages).map(info));
             tokio::task::yield_now().await;
         }
-        Ok(v1::ListNamespacesReply { namespaces })
+        Ok(v1::ListNamespacesReply { namespaces, next_page_token })
     }
 
     /// Returns some leases, and the number of all leases.
@@ -469,6 +480,11 @@ impl InspectApi {
             done: result.is_done,
         })
     }
+}
+
+/// Whether clients or other nodes can connect over TCP.
+fn has_tcp(listen: &Listen) -> bool {
+    listen.grpc.address().is_some() || matches!(listen.block, BlockListen::At(_)) || listen.nodes.is_some()
 }
 
 fn traffic_to_proto((tenant, model, counters): (String, String, Arc<ModelCounters>)) -> v1::ModelTraffic {

@@ -14,6 +14,7 @@ use super::{ApiCall, check_printable};
 use crate::archive::{ArchiveTier, Removals};
 use crate::catalogue::Registry;
 use crate::catalogue::namespaces::Namespaces;
+use crate::clients::auth::Authenticator;
 use crate::config::Config;
 use crate::sessions::notes::Notes;
 use crate::sessions::{Sessions, is_private};
@@ -27,6 +28,7 @@ pub(crate) struct CatalogueApi {
     pub sessions: Arc<Sessions>,
     pub archive: Option<Arc<ArchiveTier>>,
     pub removals: Arc<Removals>,
+    pub auth: Arc<Authenticator>,
 }
 
 impl CatalogueApi {

@@ -109,6 +109,7 @@ roles! {
         CheckRdma: CheckRdmaRequest,
         ListTenants: ListTenantsRequest,
         SetTenantQuota: SetTenantQuotaRequest => |m, _| Some(format!("tenant {}", m.tenant)),
+        RemoveTenant: RemoveTenantRequest => |m, _| Some(format!("tenant {}", m.tenant)),
         ArchiveStatus: ArchiveStatusRequest,
         ListArchive: ListArchiveRequest,
         RestoreArchived: RestoreArchivedRequest => |m, _| Some(format!("archive {}", m.copy_id)),

@@ -35,7 +35,8 @@ impl CatalogueApi {
                 nvme_quota_bytes: quota[1].unwrap_or(0),
             }
         };
-        Ok(v1::ListTenantsReply { tenants: (0..).zip(self.catalogue.tenant_names()).map(info).collect() })
+        let tenants = (0..).zip(self.catalogue.tenant_names()).filter(|(_, name)| !name.is_empty());
+        Ok(v1::ListTenantsReply { tenants: tenants.map(info).collect() })
     }
 
     /// Changes the quotas of a tenant.
@@ -56,5 +57,20 @@ impl CatalogueApi {
             *bytes = wanted.map_or(*bytes, |wanted| (wanted > 0).then_some(wanted));
         }
         self.namespaces.set_quota(quota).await.map(|()| v1::SetTenantQuotaReply {})
+    }
+
+    /// Removes a tenant that has no namespace. It must have no token either, or its clients could still be connected.
+    pub async fn remove_tenant(&self, _: &ApiCall, request: v1::RemoveTenantRequest) -> Result<v1::RemoveTenantReply> {
+        check_printable([&*request.tenant])?;
+        self.catalogue.group().barrier().await?;
+        let Some(tenant) = self.catalogue.tenant_id(&request.tenant) else {
+            let message = "there is no such tenant: `kvkeep tenant list` shows all of them";
+            return Err(Error::new(ErrorKind::InvalidArgument, message).with("tenant", request.tenant));
+        };
+        if self.auth.has_token_of(&request.tenant) {
+            let message = "the tenant has a token: remove that first (kvkeep token remove)";
+            return Err(Error::new(ErrorKind::Conflict, message).with("tenant", request.tenant));
+        }
+        self.namespaces.remove_tenant(tenant).await.map(|()| v1::RemoveTenantReply {})
     }
 }

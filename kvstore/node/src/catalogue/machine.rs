@@ -1,10 +1,10 @@
 //! The state machine of raft group 0: the bytes of the commands and of the state of the catalogue.
 //!
-//! | key | value, after its version (1 or 2) |
+//! | key | value, after its version (1 to 3) |
 //! |---|---|
 //! | `h` | secret 16, number of the next namespace 4 |
 //! | `n`, id 4 | the namespace, JSON |
-//! | `t`, id 4 | name of the tenant |
+//! | `t`, id 4 | name of the tenant; nothing, with version 3, if it was removed |
 //! | `m`, id 8 | the node, JSON |
 //! | `q`, id 4 | the quota of a tenant, JSON; missing if it has none |
 //! | `r` | number of the last recovery 8; missing if there was none |
@@ -40,7 +40,7 @@ use crate::catalogue::consensus::FirstState;
 use kvkeep_store::namespaces::Views;
 
 const COMMANDS: FormatVersions<u8> = FormatVersions { name: "catalogue command", oldest: 1, current: 1 };
-const VALUES: FormatVersions<u8> = FormatVersions { name: "catalogue value", oldest: 1, current: 2 };
+const VALUES: FormatVersions<u8> = FormatVersions { name: "catalogue value", oldest: 1, current: 3 };
 /// The version of all values that need no newer one, so that nodes of release 0.2.0 can read them.
 const VALUE_VERSION: u8 = 1;
 
@@ -183,8 +183,12 @@ impl CatalogueMachine {
         match outcome {
             CatalogueOutcome::Tenant(id) => {
                 if let Some(name) = catalogue.tenant_name(*id) {
-                    writes.put(&tenant_key(*id), &tagged(VALUE_VERSION, name.as_bytes()));
+                    writes.put(&tenant_key(*id), &tenant_value(name));
                 }
+            }
+            CatalogueOutcome::RemovedTenant(id) => {
+                writes.put(&tenant_key(*id), &tenant_value(""));
+                self.keep(catalogue, &CatalogueOutcome::Quota(*id), writes);
             }
             CatalogueOutcome::Registered(registered) => {
                 writes.put(HEAD_KEY, &head(catalogue));
@@ -231,7 +235,7 @@ pub fn first_state(catalogue: &Catalogue) -> FirstState {
         .chain(namespaces.iter().map(|n| (namespace_key(n.id), namespace_value(n))))
         .chain(members.iter().map(|m| (member_key(m.id), to_json(VALUE_VERSION, m))))
         .chain(quotas.iter().map(|q| (quota_key(q.tenant), to_json(VALUE_VERSION, q))))
-        .chain(tenants.map(|(id, name)| (tenant_key(TenantId(id)), tagged(VALUE_VERSION, name.as_bytes()))))
+        .chain(tenants.map(|(id, name)| (tenant_key(TenantId(id)), tenant_value(&name))))
         .collect()
 }
 
@@ -247,6 +251,11 @@ fn decode_command(bytes: &[u8]) -> Result<CatalogueCommand, StateMachineError> {
 /// Release 0.2.0 would ignore `digests_of_0_1` and find no block. Version 2 makes it refuse the catalogue instead.
 fn namespace_value(namespace: &NamespaceRecord) -> Vec<u8> {
     to_json(if namespace.digests_of_0_1 { 2 } else { VALUE_VERSION }, namespace)
+}
+
+/// Releases up to 0.5 would count a removed tenant towards the limit. Version 3 makes them refuse the catalogue instead.
+fn tenant_value(name: &str) -> Vec<u8> {
+    tagged(if name.is_empty() { 3 } else { VALUE_VERSION }, name.as_bytes())
 }
 
 fn head(catalogue: &Catalogue) -> Vec<u8> {

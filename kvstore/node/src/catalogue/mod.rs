@@ -19,7 +19,9 @@ mod tests;
 use std::path::Path;
 use std::sync::Arc;
 
-use kvkeep_core::catalogue::{Catalogue, CatalogueCommand, CatalogueOutcome, MemberRecord, WeightsAge, cluster_id};
+use kvkeep_core::catalogue::{
+    Catalogue, CatalogueCommand, CatalogueOutcome, MemberRecord, NO_TENANT, WeightsAge, cluster_id,
+};
 use kvkeep_core::{DigestKey, Error, ErrorKind, Handle, MemberId, Result, TenantId, TenantQuota};
 use kvkeep_raft::RaftGroupId;
 use kvkeep_store::namespaces::Views;
@@ -80,7 +82,7 @@ impl Registry {
         self.shared.catalogue.read().tenant(name)
     }
 
-    /// Returns the names of all tenants, by id.
+    /// Returns the names of all tenants, by id. Those of removed tenants are empty.
     pub fn tenant_names(&self) -> Vec<String> {
         self.shared.catalogue.read().tenants().to_vec()
     }
@@ -102,6 +104,9 @@ impl Registry {
 
     /// Returns the name of a tenant, or its number if it is unknown.
     pub fn tenant_name(&self, id: TenantId) -> String {
+        if id == NO_TENANT {
+            return "(no tenant)".to_owned();
+        }
         self.shared.catalogue.read().tenant_name(id).map_or_else(|| id.to_string(), str::to_owned)
     }
 

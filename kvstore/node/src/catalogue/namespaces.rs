@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use kvkeep_core::catalogue::{CatalogueCommand, CatalogueOutcome, NamespaceRecord};
+use kvkeep_core::catalogue::{CatalogueCommand, CatalogueOutcome, NamespaceRecord, REMOVE_TENANT_VERSION};
 use kvkeep_core::{Error, ErrorKind, Handle, KvLayout, NamespaceId, Result, TenantId};
 use kvkeep_store::{BlockStore, Caller};
 
@@ -55,6 +55,17 @@ impl Namespaces {
             CatalogueOutcome::Tenant(id) => Ok(id),
             _ => Err(unexpected_outcome()),
         }
+    }
+
+    /// Removes a tenant that has no namespace.
+    ///
+    /// # Errors
+    /// `Unavailable` if another node is too old for this; as `Registry::apply`.
+    pub(crate) async fn remove_tenant(&self, tenant: TenantId) -> Result<()> {
+        if let Some(cluster) = &self.cluster {
+            cluster.check_commands(REMOVE_TENANT_VERSION)?;
+        }
+        self.catalogue.apply(CatalogueCommand::RemoveTenant { tenant }).await.map(drop)
     }
 
     /// Returns a namespace. If it does not exist, it is created.

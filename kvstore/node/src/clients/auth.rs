@@ -115,6 +115,11 @@ impl Authenticator {
         Ok(has_changed)
     }
 
+    /// Whether any token belongs to this tenant.
+    pub fn has_token_of(&self, tenant: &str) -> bool {
+        self.tokens.read().values().any(|token| token.tenant == tenant)
+    }
+
     /// Returns the identity of a client.
     ///
     /// # Errors

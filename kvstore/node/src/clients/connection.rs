@@ -7,7 +7,7 @@
 use std::collections::{HashMap, VecDeque};
 use std::fmt;
 use std::hash::{BuildHasher as _, RandomState};
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
@@ -17,6 +17,7 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use super::callers::{Callers, TokenUse};
+use super::memory::ClientPace;
 use crate::config::MAX_NODE_CONNECTIONS;
 
 /// Time for the hello or the first authenticated call of a new connection. After it, the connection is closed.
@@ -29,6 +30,19 @@ const SILENT_SHARE: u32 = 4;
 const UNIX_SHARE: u32 = 16;
 /// Calls cannot name a further instance while there are this many.
 const MAX_INSTANCES: u64 = 16_384;
+/// Administrators can have this many connections beyond the limit, so that tenants cannot keep them out.
+const ADMIN_CONNECTIONS: u32 = 16;
+/// The same for the instances that their calls name.
+const ADMIN_INSTANCES: u64 = 1024;
+
+/// The budget for which a connection counts.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ConnectionBudget {
+    Clients,
+    Nodes,
+    /// It has arrived while the clients had too many, and serves only an administrator.
+    Admins,
+}
 
 /// The result of a connection's hello, or of the metadata of a gRPC call.
 #[derive(Clone, Copy, Debug)]
@@ -94,13 +108,13 @@ pub struct Connection {
     pub hello_by: tokio::time::Instant,
     /// Who has used it.
     pub callers: Callers,
+    pub(crate) pace: Arc<ClientPace>,
     /// The tenant for which it counts while it has no hello.
     counted_for: Mutex<Option<TenantId>>,
     /// Cancelled when newer connections need the place, while there is no hello.
     crowded_out: CancellationToken,
     hello: OnceLock<(ClientHello, Option<TokenUse>)>,
-    /// It counts for the budget of the nodes instead of that of the clients.
-    is_node: bool,
+    budget: ConnectionBudget,
     instances: Arc<Instances>,
 }
 
@@ -117,6 +131,11 @@ impl Connection {
 
     /// Waits until the connection must be closed, and returns the reason.
     pub async fn expired(&self) -> &'static str {
+        let stalled = "the client has stalled, and other calls need its memory";
+        self.pace.is_in_the_way.run_until_cancelled(self.unauthenticated()).await.unwrap_or(stalled)
+    }
+
+    async fn unauthenticated(&self) -> &'static str {
         tokio::select! {
             biased;
             () = self.callers.first_accepted() => {}
@@ -141,11 +160,22 @@ impl Connection {
     pub fn accept_call(&self, tenant: TenantId, role: Role, token: Option<&TokenUse>) -> Result<()> {
         let mut counted_for = self.counted_for.lock();
         if counted_for.is_none() && self.hello().is_none() {
+            self.check_budget(role)?;
             self.instances.count_untied(tenant, role)?;
             *counted_for = Some(tenant);
         }
         self.callers.accept(token);
         Ok(())
+    }
+
+    fn check_budget(&self, role: Role) -> Result<()> {
+        if self.budget != ConnectionBudget::Admins || role == Role::Admin {
+            return Ok(());
+        }
+        metrics::counter!("kvkeep_connections_refused_total").increment(1);
+        let message =
+            "the server has too many connections: try again later, or raise listen.max_connections on the server";
+        Err(Error::new(ErrorKind::Throttled, message).with("listen.max_connections", self.instances.max_connections))
     }
 
     fn uncount(&self) {
@@ -173,6 +203,7 @@ impl Connection {
         if let Some(said) = self.hello() {
             return check(said);
         }
+        self.check_budget(hello.role)?;
         self.instances.joined(hello).await?;
         // If two hellos arrive at the same time, only one is recorded and counted.
         if self.hello.set((hello, token)).is_err() {
@@ -183,6 +214,11 @@ impl Connection {
         self.callers.accept(self.token());
         Ok(())
     }
+}
+
+fn count_refusal() -> Option<Arc<Connection>> {
+    metrics::counter!("kvkeep_connections_refused_total").increment(1);
+    None
 }
 
 fn other_hello() -> Error {
@@ -199,7 +235,7 @@ impl Drop for Connection {
             self.instances.left(hello.instance);
         }
         self.uncount();
-        self.instances.count_of(self.is_node).fetch_sub(1, Ordering::Relaxed);
+        self.instances.count_of(self.budget).fetch_sub(1, Ordering::Relaxed);
         // The time is written first, so that a reader of `open` == 0 finds it.
         *self.instances.changed.lock() = Instant::now();
         self.instances.open.fetch_sub(1, Ordering::Release);
@@ -211,6 +247,9 @@ pub struct Instances {
     open: AtomicU32,
     of_clients: AtomicU32,
     of_nodes: AtomicU32,
+    of_admins: AtomicU32,
+    /// Clients have different roles, so a connection beyond the limit may turn out to be an administrator's.
+    has_roles: AtomicBool,
     /// When the last connection was closed. Without one, the start of the node.
     changed: Mutex<Instant>,
     max_connections: u32,
@@ -254,6 +293,8 @@ impl Instances {
             open,
             of_clients: AtomicU32::new(0),
             of_nodes: AtomicU32::new(0),
+            of_admins: AtomicU32::new(0),
+            has_roles: AtomicBool::new(false),
             changed,
             max_connections,
             silent: Mutex::default(),
@@ -265,14 +306,24 @@ impl Instances {
         })
     }
 
+    /// Accepts some connections beyond the limit from now on, for administrators. Without tokens, every client would count as one.
+    pub fn keep_room_for_admins(&self) {
+        self.has_roles.store(true, Ordering::Relaxed);
+    }
+
     /// Adds a client's connection. `None` if too many are open: `max_connections`, or fewer for connections over the network.
     pub fn admit(self: &Arc<Self>, via: Via) -> Option<Arc<Connection>> {
         let kept_free = match via {
             Via::Tcp(_) => self.max_connections.div_ceil(UNIX_SHARE).min(self.max_connections - 1),
             Via::Unix { .. } => 0,
         };
-        let connection = self.add(via, false, self.max_connections - kept_free)?;
-        if matches!(via, Via::Tcp(_)) {
+        // Refused clients wait among the silent ones, of which the oldest is closed, so they cannot fill this budget.
+        let beyond = if self.has_roles.load(Ordering::Relaxed) { self.max_silent() + ADMIN_CONNECTIONS } else { 0 };
+        let connection = self
+            .add(via, ConnectionBudget::Clients, self.max_connections - kept_free)
+            .or_else(|| self.add(via, ConnectionBudget::Admins, beyond))
+            .or_else(count_refusal)?;
+        if matches!(via, Via::Tcp(_)) || connection.budget == ConnectionBudget::Admins {
             self.add_silent(&connection);
         }
         Some(connection)
@@ -280,19 +331,21 @@ impl Instances {
 
     /// Adds the connection of another node, which has authenticated. `None` if the nodes have too many.
     pub(crate) fn admit_node(self: &Arc<Self>, via: Via) -> Option<Arc<Connection>> {
-        self.add(via, true, MAX_NODE_CONNECTIONS)
+        self.add(via, ConnectionBudget::Nodes, MAX_NODE_CONNECTIONS).or_else(count_refusal)
     }
 
-    fn count_of(&self, is_node: bool) -> &AtomicU32 {
-        if is_node { &self.of_nodes } else { &self.of_clients }
-    }
-
-    fn add(self: &Arc<Self>, via: Via, is_node: bool, max: u32) -> Option<Arc<Connection>> {
-        let count = self.count_of(is_node);
-        if count.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| (n < max).then_some(n + 1)).is_err() {
-            metrics::counter!("kvkeep_connections_refused_total").increment(1);
-            return None;
+    fn count_of(&self, budget: ConnectionBudget) -> &AtomicU32 {
+        match budget {
+            ConnectionBudget::Clients => &self.of_clients,
+            ConnectionBudget::Nodes => &self.of_nodes,
+            ConnectionBudget::Admins => &self.of_admins,
         }
+    }
+
+    fn add(self: &Arc<Self>, via: Via, budget: ConnectionBudget, max: u32) -> Option<Arc<Connection>> {
+        self.count_of(budget)
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| (n < max).then_some(n + 1))
+            .ok()?;
         self.open.fetch_add(1, Ordering::Relaxed);
         let hello_by = tokio::time::Instant::now() + HELLO_TIMEOUT;
         let (hello, crowded_out, instances) = (OnceLock::new(), CancellationToken::new(), Arc::clone(self));
@@ -300,19 +353,24 @@ impl Instances {
             via,
             hello_by,
             callers: Callers::default(),
+            pace: Arc::default(),
             counted_for: Mutex::default(),
             crowded_out,
             hello,
-            is_node,
+            budget,
             instances,
         }))
+    }
+
+    fn max_silent(&self) -> u32 {
+        (self.max_connections / SILENT_SHARE).max(1)
     }
 
     fn add_silent(&self, connection: &Arc<Connection>) {
         let mut silent = self.silent.lock();
         silent.retain(|other| other.upgrade().is_some_and(|other| !other.callers.has_accepted()));
         silent.push_back(Arc::downgrade(connection));
-        if silent.len() > (self.max_connections / SILENT_SHARE).max(1) as usize {
+        if silent.len() > self.max_silent() as usize {
             let oldest = silent.pop_front().and_then(|oldest| oldest.upgrade());
             oldest.inspect(|oldest| oldest.crowded_out.cancel());
         }
@@ -344,11 +402,14 @@ impl Instances {
     ///
     /// # Errors
     /// `Conflict` if it belongs to another tenant; `Throttled` if there are too many instances.
-    pub async fn hold(&self, instance: InstanceId, tenant: TenantId, time: Duration) -> Result<()> {
+    pub async fn hold(&self, instance: InstanceId, tenant: TenantId, role: Role, time: Duration) -> Result<()> {
         self.change(instance, tenant, |live| {
             if !live.contains_key(&instance) && instance != self.of_tenant(tenant) {
                 let of_tenant = live.values().filter(|l| l.tenant == tenant).count() as u64;
-                if live.len() as u64 >= MAX_INSTANCES || of_tenant >= TenantId::max_share(MAX_INSTANCES) {
+                let beyond = if role == Role::Admin { ADMIN_INSTANCES } else { 0 };
+                if live.len() as u64 >= MAX_INSTANCES + beyond
+                    || of_tenant >= TenantId::max_share(MAX_INSTANCES) + beyond
+                {
                     let message =
                         "calls have named too many instances: use one `kvkeep-instance` for each engine, or none";
                     return Err(Error::new(ErrorKind::Throttled, message).with("max", MAX_INSTANCES));
@@ -607,7 +668,9 @@ mod tests {
         let id = |n: u64| InstanceId(u128::from(n).to_le_bytes());
         let share = TenantId::max_share(MAX_INSTANCES);
         all.live.lock().extend((1..share).map(|n| (id(n), Live::of(TenantId(1)))));
-        let hold = async |instance, tenant| all.hold(instance, TenantId(tenant), hour).await.map_err(|e| e.kind());
+        let hold = async |instance, tenant| {
+            all.hold(instance, TenantId(tenant), Role::Write, hour).await.map_err(|e| e.kind())
+        };
         assert_eq!(hold(id(0), 1).await, Ok(()));
         assert_eq!(hold(id(0), 2).await, Err(ErrorKind::Conflict));
         assert_eq!(hold(id(share), 1).await, Err(ErrorKind::Throttled));
@@ -615,6 +678,15 @@ mod tests {
         assert_eq!(hold(all.of_tenant(TenantId(1)), 1).await, Ok(()));
         assert!(all.take_ended(Instant::now() + hour / 2).is_empty());
         assert_eq!(all.take_ended(Instant::now() + hour).len(), 3);
+    }
+
+    #[tokio::test]
+    async fn an_administrator_can_name_an_instance_after_tenants_have_named_all() {
+        let all = Instances::new(8, Duration::ZERO);
+        let id = |n: u64| InstanceId(u128::from(n).to_le_bytes());
+        all.live.lock().extend((1..=MAX_INSTANCES).map(|n| (id(n), Live::of(TenantId(n as u32 % 2)))));
+        all.hold(id(0), TenantId(2), Role::Write, Duration::ZERO).await.unwrap_err();
+        all.hold(id(0), TenantId(2), Role::Admin, Duration::ZERO).await.unwrap();
     }
 
     #[test]

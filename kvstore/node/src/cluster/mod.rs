@@ -292,7 +292,7 @@ impl Cluster {
     /// A client of this tenant has connected, so its lookups will need connections to the other nodes.
     pub(crate) fn expect_tenant(&self, tenant: TenantId) {
         let mut tenants = self.expected_tenants.lock();
-        if tenants.contains(&tenant) {
+        if tenant == kvkeep_core::catalogue::NO_TENANT || tenants.contains(&tenant) {
             return;
         }
         tenants.push_back(tenant);

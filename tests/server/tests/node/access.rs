@@ -90,6 +90,7 @@ const ROLES: [(Role, &[&str]); 3] = [
             "Admin/CheckRdma",
             "Admin/ListTenants",
             "Admin/SetTenantQuota",
+            "Admin/RemoveTenant",
             "Admin/ArchiveStatus",
             "Admin/ListArchive",
             "Admin/RestoreArchived",

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use kvkeep_core::catalogue::NO_TENANT;
 use kvkeep_core::{Error, ErrorKind, Result, Role, TenantId};
 use kvkeep_proto::v1;
 use kvkeep_wire::convert;
@@ -140,7 +141,15 @@ impl<'a> ArrivedCall<'a> {
         {
             return Ok(*hello);
         }
-        let tenant = api.acting_tenant(identity, named_tenant).await?;
+        let tenant = match own_hello {
+            // Its instance could not move to the tenant for which the catalogue may have room by now.
+            Some(hello)
+                if hello.tenant == NO_TENANT && named_instance == Some(hello.instance) && named_tenant.is_empty() =>
+            {
+                NO_TENANT
+            }
+            _ => api.acting_tenant(identity, named_tenant).await?,
+        };
         if let Some(hello) = own_hello.filter(|hello| Some(hello.instance) == named_instance && hello.tenant == tenant)
         {
             return Ok(*hello);
@@ -150,7 +159,7 @@ impl<'a> ArrivedCall<'a> {
         let limits = &api.config.limits;
         let longest_ms =
             u64::from(limits.max_deadline_ms) + u64::from(limits.max_lease_ttl_ms.max(limits.reservation_ms));
-        api.clients.instances.hold(instance, tenant, Duration::from_millis(longest_ms)).await?;
+        api.clients.instances.hold(instance, tenant, identity.role, Duration::from_millis(longest_ms)).await?;
         Ok(ClientHello { instance, tenant, role: identity.role, is_node: false, is_untied: true, via: connection.via })
     }
 

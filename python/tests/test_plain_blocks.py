@@ -10,7 +10,7 @@ from pathlib import Path
 import kvkeep
 import pytest
 from conftest import BLOCK, TOKENS, blocks, prefix
-from testbed import clean_environment, eventually, own_host, program
+from testbed import Kvkeepd, clean_environment, eventually, own_host, program
 from testbed.cluster import Cluster
 from testbed.proxy import RecordingProxy
 
@@ -181,6 +181,14 @@ def test_status_and_doctor_name_the_node_that_lacks_the_option():
         [found] = findings(first.ctl("doctor", check=False))
         assert expected in found
         assert second.ctl("status")["blocks_over_tcp"]["summary"] == "encrypted with TLS"
+
+
+@pytest.mark.parametrize("block_port", ["off", "127.0.0.1:0"])
+def test_status_calls_blocks_unencrypted_only_if_the_server_has_a_tcp_port(block_port):
+    flags = ["--dram-bytes", "64MiB", "--no-nvme", "--listen", "off", "--block-listen", block_port]
+    with Kvkeepd(*flags).start_or_close() as server:
+        summary = server.ctl("status")["blocks_over_tcp"]["summary"]
+    assert summary.startswith("only through the Unix socket" if block_port == "off" else "unencrypted")
 
 
 def test_status_warns_of_the_option_without_tls():

@@ -12,6 +12,7 @@ const SENT_BYTES: &str = "kvkeep_plain_sent_bytes_total";
 
 /// The server's side of the option.
 pub struct BlockEncryption {
+    has_tcp: bool,
     has_tls: bool,
     plain_blocks: bool,
     plain_sent_bytes: u64,
@@ -30,6 +31,7 @@ impl BlockEncryption {
         nodes.retain(|node| node.usage.as_ref().is_some_and(|usage| !usage.plain_blocks));
         let sent = status.stats.as_ref().and_then(|stats| stats.counters.get(SENT_BYTES));
         Some(Self {
+            has_tcp: !status.no_tcp,
             has_tls,
             plain_blocks: status.plain_blocks,
             plain_sent_bytes: sent.copied().unwrap_or_default(),
@@ -39,6 +41,7 @@ impl BlockEncryption {
 
     fn summary(&self) -> String {
         match (self.has_tls, self.plain_blocks) {
+            _ if !self.has_tcp => "only through the Unix socket, because the server has no TCP port".to_owned(),
             (false, _) => "unencrypted, because the server has no TLS".to_owned(),
             (true, false) => "encrypted with TLS".to_owned(),
             (true, true) => {
@@ -50,7 +53,7 @@ impl BlockEncryption {
 
     /// Returns why the option has no effect, and the next step.
     fn problem(&self) -> Option<(String, &'static str)> {
-        if self.plain_blocks && !self.has_tls {
+        if self.has_tcp && self.plain_blocks && !self.has_tls {
             let found = "listen.plain_blocks has no effect without TLS, so tokens and secrets are unencrypted too";
             return Some((found.to_owned(), "set listen.tls_cert and listen.tls_key, or remove the option"));
         }

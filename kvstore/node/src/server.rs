@@ -28,50 +28,35 @@ use kvkeep_proto::v1::admin_server::AdminServer;
 use kvkeep_proto::v1::blocks_server::BlocksServer;
 use kvkeep_proto::v1::sessions_server::SessionsServer;
 use kvkeep_tls::ServerCertificate;
-use kvkeep_wire::convert;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
-use tonic::body::Body;
-use tonic::codegen::http;
 use tonic::service::Routes;
-use tonic::transport::Server;
-use tonic::transport::server::Connected;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
 use crate::api::Api;
 use crate::api::hello::Endpoints;
 use crate::clients::connection::Instances;
-use crate::clients::starting;
 use crate::cluster::Cluster;
 use crate::config::Config;
 use crate::config::address::{BlockListen, SocketFile};
 use crate::net::block_protocol::accept::Acceptor;
 use crate::net::grpc::GrpcApi;
 use crate::net::grpc::gate::Gate;
+use crate::net::grpc::http2::Http2Server;
+use crate::net::grpc::requests::max_message_bytes;
+use crate::net::listener::Accepted;
 use crate::net::nodes;
 use crate::node::Node;
 
-/// HTTP/2 flow-control window of one stream, in bytes. It is large, so that a part never waits for an update of the window.
-const STREAM_WINDOW_BYTES: u32 = 16 << 20;
-/// HTTP/2 flow-control window of a connection, in bytes.
-const CONNECTION_WINDOW_BYTES: u32 = 64 << 20;
-/// Largest HTTP/2 frame that the server accepts, in bytes. With the default of gRPC, each 16 KiB need a system call.
-const MAX_FRAME_BYTES: u32 = 1 << 20;
-/// Largest message without the data of a chunk, in bytes: keys, checksums and results of one batch.
-const MESSAGE_OVERHEAD_BYTES: usize = 16 << 20;
-/// Maximum number of concurrent calls on one connection.
-const MAX_STREAMS_PER_CONNECTION: u32 = 256;
 /// Time without data from a client until the server sends a ping.
 const KEEPALIVE_EVERY: Duration = Duration::from_secs(10);
 /// The same on the Unix socket, where the kernel reports the end of a client. Only suspended ones need a ping.
 const UNIX_KEEPALIVE_EVERY: Duration = Duration::from_secs(60);
-/// Time to answer a ping. After it, the connection is closed.
-const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of accepted connections that wait for the gRPC server.
 const GRPC_BACKLOG: usize = 64;
 /// Time between two checks whether the node was removed from its cluster, or restored.
@@ -87,7 +72,7 @@ pub struct Starting {
     servers: Servers,
 }
 
-type Servers = JoinSet<Result<(), tonic::transport::Error>>;
+type Servers = JoinSet<()>;
 
 /// Binds the TCP ports of the configuration. They are served until `stop` is cancelled.
 pub(crate) async fn bind(
@@ -109,20 +94,20 @@ pub(crate) async fn bind(
     let acceptor = Acceptor::new(instances, stop);
     let mut ports = Starting { grpc, block_port, gate: Arc::default(), acceptor, servers: JoinSet::new() };
     if let Some(listener) = block {
-        ports.servers.spawn(ports.acceptor.clone().blocks(listener, tls.clone()).map(Ok).boxed());
+        ports.servers.spawn(ports.acceptor.clone().blocks(listener, tls.clone()).boxed());
     }
     if let (Some(address), Some(cluster)) = (config.listen.nodes, cluster) {
         let listener = listen(address, "--nodes-listen").await?;
-        ports.servers.spawn(nodes::serve(cluster, listener, tls, ports.acceptor.clone()).map(Ok).boxed());
+        ports.servers.spawn(nodes::serve(cluster, listener, tls, ports.acceptor.clone()).boxed());
     }
     match (tcp, certificate) {
         (None, _) => {}
-        (Some(tcp), None) => ports.serve_grpc(grpc_server(), ports.acceptor.clone().grpc(tcp)),
+        (Some(tcp), None) => ports.serve_grpc(KEEPALIVE_EVERY, ports.acceptor.clone().grpc(tcp)),
         (Some(tcp), Some(certificate)) => {
             let (grpc, incoming) = mpsc::channel(GRPC_BACKLOG);
             let accepting = ports.acceptor.clone().grpc_tls(tcp, certificate.grpc_acceptor()?, grpc);
-            ports.servers.spawn(accepting.map(Ok).boxed());
-            ports.serve_grpc(grpc_server(), ReceiverStream::new(incoming));
+            ports.servers.spawn(accepting.boxed());
+            ports.serve_grpc(KEEPALIVE_EVERY, ReceiverStream::new(incoming));
         }
     }
     Ok(ports)
@@ -134,23 +119,13 @@ impl Starting {
         Arc::clone(&self.acceptor.api)
     }
 
-    fn serve_grpc<S: Connected + AsyncRead + AsyncWrite + Unpin + Send + 'static>(
+    fn serve_grpc<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
         &mut self,
-        server: Server,
-        incoming: impl Stream<Item = io::Result<S>> + Send + 'static,
+        keepalive_every: Duration,
+        incoming: impl Stream<Item = io::Result<Accepted<S>>> + Send + 'static,
     ) {
-        let gate = Arc::clone(&self.gate);
-        let service = tower::service_fn(move |request: http::Request<Body>| {
-            let gate =
-                crate::clients::old_clients::check_method(request.uri().path()).and(gate.get().ok_or_else(starting));
-            let response = match gate {
-                Ok(gate) => gate.clone().serve(request),
-                Err(error) => std::future::ready(convert::status_from_error(&error).into_http()).boxed(),
-            };
-            response.map(Ok::<_, Infallible>)
-        });
-        let stop = self.acceptor.stop.clone().cancelled_owned();
-        self.servers.spawn(server.serve_with_incoming_shutdown(service, incoming, stop));
+        let server = Http2Server { gate: Arc::clone(&self.gate), keepalive_every, stop: self.acceptor.stop.clone() };
+        self.servers.spawn(server.serve(incoming).boxed());
     }
 
     /// Serves a node that is open, on the ports and on the Unix socket. The socket is bound last, because programs that start a
@@ -174,9 +149,8 @@ impl Starting {
         let _ = self.gate.set(Gate { api: Arc::clone(&node.api), routes });
         if let Some(unix) = unix {
             let (grpc, incoming) = mpsc::channel(GRPC_BACKLOG);
-            self.servers.spawn(self.acceptor.clone().unix(unix, config.auth.unix_uids.clone(), grpc).map(Ok).boxed());
-            let server = grpc_server().http2_keepalive_interval(Some(UNIX_KEEPALIVE_EVERY));
-            self.serve_grpc(server, ReceiverStream::new(incoming));
+            self.servers.spawn(self.acceptor.clone().unix(unix, config.auth.unix_uids.clone(), grpc).boxed());
+            self.serve_grpc(UNIX_KEEPALIVE_EVERY, ReceiverStream::new(incoming));
         }
         let ready = match self.grpc {
             Some(address) => address.to_string(),
@@ -194,18 +168,8 @@ impl Starting {
     }
 }
 
-fn grpc_server() -> Server {
-    Server::builder()
-        .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .max_frame_size(MAX_FRAME_BYTES)
-        .max_concurrent_streams(MAX_STREAMS_PER_CONNECTION)
-        .http2_keepalive_interval(Some(KEEPALIVE_EVERY))
-        .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
-}
-
 fn routes(node: &Arc<Node>) -> anyhow::Result<Routes> {
-    let max_message = node.config.limits.max_chunk_bytes as usize + MESSAGE_OVERHEAD_BYTES;
+    let max_message = max_message_bytes(&node.config.limits);
     let api = GrpcApi(Arc::clone(&node.api));
     let blocks =
         BlocksServer::new(api.clone()).max_decoding_message_size(max_message).max_encoding_message_size(max_message);
@@ -317,7 +281,7 @@ impl Bound {
         let Acceptor { stop, served, .. } = self.acceptor;
         let ended = async {
             while let Some(result) = self.servers.join_next().await {
-                result??;
+                result?;
             }
             anyhow::Ok(())
         };

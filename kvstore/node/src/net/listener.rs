@@ -7,7 +7,6 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tonic::transport::server::Connected;
 
 use crate::clients::connection::Connection;
 
@@ -40,6 +39,10 @@ impl<S> Accepted<S> {
         Self { stream, received: 0, connection, expired }
     }
 
+    pub fn connection(&self) -> &Arc<Connection> {
+        &self.connection
+    }
+
     /// Fails if the client has not authenticated in time, or its token is no longer valid. The gRPC server then closes the
     /// connection. Reads and writes both check this, because a connection may only read or only write.
     fn check_valid(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
@@ -47,14 +50,6 @@ impl<S> Accepted<S> {
         // The next read or write must fail, too.
         self.expired = Box::pin(std::future::ready(reason));
         Err(io::Error::new(io::ErrorKind::TimedOut, reason))
-    }
-}
-
-impl<S> Connected for Accepted<S> {
-    type ConnectInfo = Arc<Connection>;
-
-    fn connect_info(&self) -> Self::ConnectInfo {
-        Arc::clone(&self.connection)
     }
 }
 

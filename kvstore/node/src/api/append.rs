@@ -113,7 +113,8 @@ impl SessionApi {
     ) -> Result<AppendResult> {
         within("blocks of one change", append.keys.len(), MAX_EDIT_BLOCKS as u32)?;
         let tokens = token_pieces(&append)?;
-        let Append { from_block, keys, .. } = append;
+        let Append { from_block, keys, token_ids, .. } = append;
+        drop(token_ids);
         let append = AppendRequest {
             name,
             handle,
@@ -130,17 +131,18 @@ impl SessionApi {
     async fn append(&self, call: &ApiCall, append: AppendRequest) -> Result<AppendResult> {
         check_keys(&append.keys)?;
         append.tokens.iter().try_for_each(AppendedTokens::check)?;
-        let attempt = |append: AppendRequest| async {
+        let append = Arc::new(append);
+        let attempt = || async {
+            let append = Arc::clone(&append);
             let (sessions, caller) = (Arc::clone(&self.sessions), call.caller);
-            let appending = async move { sessions.append_session(caller, append).await };
+            let appending = async move { sessions.append_session(caller, &append).await };
             finish(call, "the deadline passed before the append; it may still be made", appending).await?
         };
         let Some(tier) = &self.archive else {
             self.idle.check_without_archive(call, &append.name).await?;
-            return attempt(append).await;
+            return attempt().await;
         };
-        let attempts =
-            || self.idle.with_session(call, &append.name, (Intent::Change, Needed::Blocks), || attempt(append.clone()));
+        let attempts = || self.idle.with_session(call, &append.name, (Intent::Change, Needed::Blocks), attempt);
         match attempts().await {
             Err(error) if error.kind() == ErrorKind::Full => {
                 let (tenant, name) = (call.caller.tenant, append.name.clone());

@@ -1,5 +1,7 @@
 //! Collects the gauges of all components, for the metrics and for the call `Stats`.
 
+use std::sync::atomic::Ordering;
+
 use kvkeep_store::StoreUsage;
 
 use super::inspect::InspectApi;
@@ -78,9 +80,13 @@ impl InspectApi {
             /// Parts that clients have reserved and not committed yet.
             "kvkeep_reservations" => usage.reservations as u64,
             /// Bytes of the replies over gRPC that clients have not received yet, without blocks.
-            "kvkeep_unsent_reply_bytes" => self.clients.unsent_replies.total(),
+            "kvkeep_unsent_reply_bytes" => self.clients.memory.unsent_reply_bytes.load(Ordering::Relaxed),
+            /// Memory that is set aside for the requests and replies of running calls (limits.max_call_memory_bytes).
+            "kvkeep_call_memory_bytes" => self.clients.memory.used_bytes(),
             /// Bytes of the parts in kvkeep_reservations.
             "kvkeep_reserved_bytes" => usage.reserved_bytes,
+            /// The part of kvkeep_reserved_bytes that is set aside for puts without progress, and does not count for limits.max_reserved_bytes.
+            "kvkeep_stalled_bytes" => usage.stalled_bytes,
             /// Bytes in DRAM that write-behind has not written to NVMe yet.
             "kvkeep_dirty_bytes" => usage.dirty_bytes,
             /// Bytes of the DRAM slots that are being read or written, so that they cannot be evicted.

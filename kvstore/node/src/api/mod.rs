@@ -58,6 +58,9 @@ use crate::catalogue::Registry;
 use crate::catalogue::namespaces::Namespaces;
 use crate::clients::Clients;
 use crate::clients::connection::{ClientHello, Via};
+use crate::clients::grants::{CallGrants, Grants};
+use crate::clients::last_replies::LastReplies;
+use crate::clients::memory::CallMemory;
 use crate::cluster::ClusterMember;
 use crate::config::Config;
 use crate::config::limits::LimitsSection;
@@ -93,6 +96,10 @@ pub struct ApiCall {
     pub context: Context,
     /// The span of this call. `None`: this node sends no traces, or the caller does not record one.
     pub span: Option<CallSpan>,
+    /// Work that outlasts the call must keep a clone of this.
+    pub memory: CallMemory,
+    /// The leases and reservations that it takes. They end with the call, unless its protocol confirms them.
+    pub grants: Arc<CallGrants>,
 }
 
 impl ApiCall {
@@ -129,6 +136,8 @@ pub(crate) struct Api {
     /// `None`: the configuration has no archive.
     pub archive: Option<Arc<ArchiveTier>>,
     pub reads: Arc<ReadPath>,
+    pub grants: Arc<Grants>,
+    pub last_replies: LastReplies,
     /// The endpoints of the block protocol. Set when the listeners are bound.
     pub endpoints: OnceLock<Endpoints>,
     pub session_api: SessionApi,
@@ -169,7 +178,18 @@ impl Api {
         let deadline = Instant::now() + context.deadline.unwrap_or(default).min(max);
         let caller = Caller { instance: hello.instance, tenant: hello.tenant };
         let ClientHello { role, is_node, is_untied, via, .. } = *hello;
-        Ok(ApiCall { caller, role, is_node, is_untied, via, deadline, context, span })
+        Ok(ApiCall {
+            caller,
+            role,
+            is_node,
+            is_untied,
+            via,
+            deadline,
+            context,
+            span,
+            grants: self.grants.begin(),
+            memory: CallMemory::default(),
+        })
     }
 
     /// Checks the handle and the keys of a call.
@@ -222,6 +242,11 @@ async fn finish<T: Send + 'static>(
     if let Poll::Ready(changed) = futures_util::poll!(&mut change) {
         return Ok(changed);
     }
+    let memory = call.memory.clone();
+    let change = async move {
+        let _memory = memory;
+        change.await
+    };
     let changing = tokio::time::timeout_at(call.deadline, crate::tasks::spawn(change));
     changing.await.map_err(|_| Error::new(ErrorKind::Late, late))?.map_err(|_| cut_short())
 }

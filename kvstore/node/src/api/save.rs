@@ -20,15 +20,13 @@ use kvkeep_wire::sessions::{
 };
 
 use super::save_plan::{KeptBeginning, WantedHistory};
-use super::save_port::{ServerSave, session_of};
+use super::save_port::{ServerSave, TOKEN_BYTES, session_of};
 use super::sessions::named;
 use super::{Api, ApiCall, check_keys};
+use crate::clients::memory::MemoryCharge;
 use crate::sessions::AppendResult;
 use crate::sessions::edits::new_branch;
 use crate::tasks::cut_short;
-
-/// Maximum number of running saves. Each holds the token ids of its session and its branches.
-const MAX_SAVES: u64 = 256;
 
 /// Stores a whole conversation in a session.
 pub async fn save_session(api: &Api, call: &ApiCall, request: v1::SaveSessionRequest) -> Result<v1::SaveSessionReply> {
@@ -59,9 +57,6 @@ pub async fn save_session(api: &Api, call: &ApiCall, request: v1::SaveSessionReq
         let message = "a save that requires a revision does not open its session, so it takes no properties";
         return Err(Error::new(ErrorKind::InvalidArgument, message));
     }
-    let _running = api.clients.saves.take(call.caller.tenant, 1, MAX_SAVES).ok_or_else(|| {
-        Error::new(ErrorKind::Throttled, "too many conversations are being saved; try again").with("max", MAX_SAVES)
-    })?;
     // The blocks can be on other nodes, even if the client has said hello to this one.
     let port = ServerSave {
         api: &api.session_api,
@@ -138,8 +133,13 @@ struct Saving<'a> {
 
 /// The change that one state of the session needs.
 struct Decision {
+    /// Empty if the change adds token ids.
     stored_ids: Vec<u32>,
+    /// The request has paid for as many stored token ids as it has itself. This is for the rest.
+    _memory: Option<MemoryCharge>,
+    /// Without its token ids once it has been made.
     append: Append,
+    adds_tokens: bool,
     edit: Edit,
 }
 
@@ -163,12 +163,14 @@ impl Saving<'_> {
                     continue;
                 }
             };
-            let decision = match self.decide(&session).await {
+            let mut decision = match self.decide(&session).await {
                 Err(error) if may_open && is_overtaken(&error) => continue,
                 decision => decision?,
             };
-            let Decision { append, edit, .. } = &decision;
-            let error = match api.edit(call, (self.handle, self.name.clone()), append.clone(), edit.clone()).await {
+            let token_ids = std::mem::take(&mut decision.append.token_ids);
+            let Decision { append, edit, adds_tokens, .. } = &decision;
+            let whole = Append { token_ids, ..append.clone() };
+            let error = match api.edit(call, (self.handle, self.name.clone()), whole, edit.clone()).await {
                 Ok(result) => {
                     let reply = self.finish(decision, result).await;
                     return full.map_or(reply, Err);
@@ -182,7 +184,7 @@ impl Saving<'_> {
                     self.keys = &self.keys[..append.from_block as usize + missing.unwrap_or_default()];
                 }
                 // The server keeps space for token ids, from which the refused blocks can be computed again.
-                ErrorKind::Full if !append.keys.is_empty() && !append.token_ids.is_empty() => {
+                ErrorKind::Full if !append.keys.is_empty() && *adds_tokens => {
                     self.keys = &self.keys[..append.from_block as usize];
                     full = Some(error);
                 }
@@ -200,6 +202,7 @@ impl Saving<'_> {
         if session.tokens != ids.len() as u64 || self.required.is_some_and(|required| required.uid != session.uid) {
             check_revision()?;
         }
+        let _memory = call.memory.take_separately(session.tokens.saturating_sub(ids.len() as u64) * TOKEN_BYTES)?;
         let stored_ids = self.port.token_ids_of(session).await?;
         let weights_current = session.weights_version == self.handle.weights_version;
         let mut kept = self.wanted.kept_of(session, &stored_ids, weights_current);
@@ -232,7 +235,9 @@ impl Saving<'_> {
             append.from_block = last as u64;
             append.keys = self.keys[last..].to_vec();
         }
-        Ok(Decision { stored_ids, append, edit })
+        let adds_tokens = !append.token_ids.is_empty();
+        let stored_ids = if adds_tokens { Vec::new() } else { stored_ids };
+        Ok(Decision { stored_ids, _memory, append, adds_tokens, edit })
     }
 
     /// No append gets its copies while a durable session names a lost block. The caller's keys replace it, if their blocks are stored.
@@ -247,7 +252,7 @@ impl Saving<'_> {
 
     async fn finish(&self, decision: Decision, result: AppendResult) -> Result<v1::SaveSessionReply> {
         let api = self.port.api;
-        let Decision { stored_ids, append, edit } = decision;
+        let Decision { stored_ids, _memory, append, adds_tokens, edit } = decision;
         let edited = result.edited.ok_or_else(cut_short)?;
         // Its replicas and properties can change after the edit.
         let newest = || {
@@ -257,7 +262,7 @@ impl Saving<'_> {
         let session = newest();
         let ids = if session.tokens == self.wanted.ids.len() as u64 { self.wanted.ids.to_vec() } else { stored_ids };
         let current = Transcript { info: session_of(Some(api.session_to_proto(self.name, &session)))?, ids };
-        let continues_from = (edit.cut.is_none() && !append.token_ids.is_empty()).then_some(append.from_token);
+        let continues_from = (edit.cut.is_none() && adds_tokens).then_some(append.from_token);
         // The conversation is saved, so the client must not be asked to repeat that.
         let pruned = match prune_branches(self.port, (&current, session.manifest.iter()), continues_from).await {
             Ok(pruned) => pruned,

@@ -12,6 +12,9 @@ use super::ApiCall;
 use super::sessions::{SessionApi, named};
 use crate::tasks::cut_short;
 
+/// The memory of one token id.
+pub(super) const TOKEN_BYTES: u64 = size_of::<u32>() as u64;
+
 pub(super) fn session_of(info: Option<v1::SessionInfo>) -> Result<SessionInfo> {
     session_from_proto(info)?.ok_or_else(cut_short)
 }
@@ -30,9 +33,9 @@ impl ServerSave<'_> {
         Some(v1::SessionName { handle: self.handle, session_id: id.to_owned() })
     }
 
-    /// Returns the token ids of one state of a session, up to the first one that cannot be read.
+    /// Returns the token ids of one state of a session, up to the first one that cannot be read. The caller charges their memory.
     pub async fn token_ids_of(&self, session: &Session) -> Result<Vec<u32>> {
-        let mut ids = Vec::new();
+        let mut ids = Vec::with_capacity(session.tokens as usize);
         loop {
             let page = self.api.tokens_of(self.call, session, ids.len() as u64, 0).await?;
             ids.extend_from_slice(&page.token_ids);
@@ -71,6 +74,7 @@ impl SavePort for ServerSave<'_> {
     async fn token_ids(&self, id: &str) -> Result<Vec<u32>> {
         let (_, name) = named(self.name(id))?;
         let (_, session) = self.api.record(self.call, &name).await?;
+        self.call.memory.take(session.tokens * TOKEN_BYTES)?;
         self.token_ids_of(&session).await
     }
 

@@ -207,7 +207,7 @@ impl SessionBlocks for NodePorts {
             may_be_elsewhere: false,
             edit: None,
         };
-        self.sessions.append_session(Caller::node(namespace.tenant), append).await.map(drop)
+        self.sessions.append_session(Caller::node(namespace.tenant), &append).await.map(drop)
     }
 
     async fn load(&self, namespace: &NamespaceRecord, object: &Arc<ArchivedObject>) -> Result<Vec<Bytes>> {

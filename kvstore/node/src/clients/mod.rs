@@ -1,22 +1,25 @@
 //! Who is connected, and what each client may use.
 //!
 //! `connection` has the connections and engine instances, `callers` who shares a connection, `auth` their identities, and
-//! `regions` their memory. `read_budget` and
-//! `unsent_replies` limit the memory for clients that do not read, and `admission` refuses work while the node is overloaded. `audit`
+//! `regions` their memory. `read_budget`
+//! limits what gets hold of the DRAM tier, `memory` what calls need beside it, and `admission` refuses work while the node is overloaded. `audit`
 //! logs what operators do, `reload` reads changed tokens and certificates again, and `idle` notices when all clients have left.
+//! `grants` and `last_replies` end what a call has taken if its reply does not reach the client.
 
 pub(crate) mod admission;
 pub(crate) mod audit;
 pub(crate) mod auth;
 pub mod callers;
 pub mod connection;
+pub(crate) mod grants;
 pub(crate) mod idle;
+pub(crate) mod last_replies;
+pub(crate) mod memory;
 pub(crate) mod old_clients;
 pub(crate) mod read_budget;
 pub(crate) mod regions;
 pub(crate) mod reload;
 pub(crate) mod shares;
-pub(crate) mod unsent_replies;
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -28,6 +31,7 @@ use crate::config::Config;
 use admission::Admission;
 use auth::Authenticator;
 use connection::Instances;
+use memory::MemoryBudget;
 use read_budget::ReadBudgets;
 use regions::Regions;
 use reload::ReloadFailures;
@@ -53,16 +57,16 @@ pub(crate) struct Clients {
     pub admission: Arc<Admission>,
     pub regions: Arc<Regions>,
     pub read_budgets: ReadBudgets,
-    /// The bytes of the unsent replies of each tenant.
-    pub unsent_replies: Arc<TenantShares>,
+    pub memory: Arc<MemoryBudget>,
     /// The number of connected event watchers of each tenant.
     pub watchers: Arc<TenantShares>,
-    /// The number of conversations that the server is saving for each tenant.
-    pub saves: Arc<TenantShares>,
 }
 
 impl Clients {
     pub fn new(config: &Config, instances: Arc<Instances>, auth: Authenticator) -> Arc<Self> {
+        if auth.tokens_file().is_some() {
+            instances.keep_room_for_admins();
+        }
         Arc::new(Self {
             instances,
             auth: Arc::new(auth),
@@ -75,9 +79,8 @@ impl Clients {
                 config.limits.get_read_ahead_bytes.0,
                 config.nvme.drives(),
             ),
-            unsent_replies: Arc::default(),
+            memory: MemoryBudget::new(config.limits.max_call_memory_bytes.0),
             watchers: Arc::default(),
-            saves: Arc::default(),
         })
     }
 

@@ -81,6 +81,11 @@ impl Config {
             nvme.write_behind_depth
         );
         require!(
+            limits.max_call_memory_bytes.0 >= 32 << 20,
+            "limits.max_call_memory_bytes must be at least 32MiB",
+            limits.max_call_memory_bytes
+        );
+        require!(
             (1024..=MAX_PART_BYTES).contains(&limits.max_part_bytes.0),
             "limits.max_part_bytes must be 1KiB to 128MiB",
             limits.max_part_bytes
@@ -155,7 +160,7 @@ impl Config {
     }
 
     /// Returns name, value, minimum and maximum of each number that has both.
-    pub(crate) fn bounded(&self) -> [(&'static str, u32, u32, u32); 36] {
+    pub(crate) fn bounded(&self) -> [(&'static str, u32, u32, u32); 37] {
         let Self { listen, cluster, limits, .. } = self;
         [
             ("limits.max_chunk_bytes", limits.max_chunk_bytes, 4 << 10, 4 << 20),
@@ -177,6 +182,7 @@ impl Config {
             ("limits.max_calls_per_connection", limits.max_calls_per_connection, 1, u32::MAX),
             ("limits.max_transfers", limits.max_transfers, 1, 1 << 20),
             ("limits.reservation_ms", limits.reservation_ms, 1, 600_000),
+            ("limits.stall_ms", limits.stall_ms, 1, 600_000),
             ("shutdown.timeout_ms", self.shutdown.timeout_ms, 1_000, 3_600_000),
             ("listen.max_connections", listen.max_connections, 1, 65_536),
             ("cluster.lookup_timeout_ms", cluster.lookup_timeout_ms, 1, 10_000),

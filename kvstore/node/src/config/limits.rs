@@ -28,6 +28,10 @@ pub struct LimitsSection {
     /// Time to write and commit a reserved part, in milliseconds. After it, the reservation ends and its memory is free
     /// again.
     pub reservation_ms: u32,
+    /// Time without progress after which a put counts as stalled, in milliseconds. Every other put may then write its parts, and its
+    /// memory no longer counts for `limits.max_reserved_bytes`. Stalled puts can hold twice that limit, at most half of `dram.bytes`.
+    /// Beyond that, their reservations end when another put needs the memory.
+    pub stall_ms: u32,
     /// Maximum number of leases of one engine instance. More fail with `throttled`.
     pub max_leases_per_instance: u32,
     /// Maximum number of blocks under the leases of one engine instance. More fail with `throttled`.
@@ -80,13 +84,18 @@ pub struct LimitsSection {
     /// Maximum number of pieces of registered memory in one call. More fail with `too_large`.
     pub max_runs: u32,
     /// Maximum memory of the server that one engine instance can read in place, at most half of `dram.bytes`. More fails
-    /// with `throttled`. It also limits the running copies of all GPUs. 0: 1/4 of `dram.bytes`.
+    /// with `throttled`. It also limits the slots that an instance copies from or to by itself, and twice as much those of all
+    /// instances. 0: 1/4 of `dram.bytes`.
     pub max_mapped_bytes: ByteSize,
     /// Maximum number of concurrent calls on one connection of the block protocol. More fail with `throttled`.
     pub max_calls_per_connection: u32,
     /// Largest message of the block protocol without its payload, 64KiB to 64MiB. The server closes a connection that sends
     /// a larger one.
     pub max_envelope_bytes: u32,
+    /// Maximum memory for the requests and replies of all running calls, beside the DRAM tier, at least 32MiB. Each tenant and each
+    /// connection gets at most 3/4 of what the others leave. Further calls wait for a while or fail with `throttled`, and a call that
+    /// needs more than 1/6 of it can fail with `too_large`.
+    pub max_call_memory_bytes: ByteSize,
 }
 
 impl Default for LimitsSection {
@@ -100,6 +109,7 @@ impl Default for LimitsSection {
             max_reserve_bytes: ByteSize::mib(256),
             max_reserved_bytes: ByteSize(0),
             reservation_ms: 30_000,
+            stall_ms: 2_000,
             max_leases_per_instance: 16_384,
             max_leased_blocks_per_instance: 1 << 22,
             max_lease_ttl_ms: 60_000,
@@ -124,6 +134,7 @@ impl Default for LimitsSection {
             max_mapped_bytes: ByteSize(0),
             max_calls_per_connection: 64,
             max_envelope_bytes: 16 << 20,
+            max_call_memory_bytes: ByteSize::mib(320),
         }
     }
 }

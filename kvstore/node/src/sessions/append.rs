@@ -48,8 +48,8 @@ impl Sessions {
     /// # Errors
     /// `Conflict` if the session does not have `from_block` blocks, or a block is not completely cached; `StaleWeights`;
     /// `UnknownSession`; `Full` or `Unavailable` if too few nodes store a copy.
-    pub async fn append_session(&self, caller: Caller, request: AppendRequest) -> Result<AppendResult> {
-        let AppendRequest { name, handle, from_block, keys, tokens, may_be_elsewhere, edit } = &request;
+    pub async fn append_session(&self, caller: Caller, request: &AppendRequest) -> Result<AppendResult> {
+        let AppendRequest { name, handle, from_block, keys, tokens, may_be_elsewhere, edit } = request;
         self.namespaces.current_namespace(caller, *handle)?;
         let digests = self.blocks.digests(caller, *handle, keys.iter().map(|k| &k[..]));
         let (_, mut session) = self.session(caller, name).await?;

@@ -19,7 +19,9 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
+use super::rights::refusal;
 use crate::api::{Api, ApiCall};
+use crate::clients::memory::CallMemory;
 
 /// The batches for one watcher.
 pub type EventBatches = Pin<Box<dyn Stream<Item = Result<v1::EventBatch, Status>> + Send>>;
@@ -30,6 +32,8 @@ const BATCH_EVENTS: usize = 256;
 const BATCHES_AHEAD: usize = 4;
 /// If a watcher accepts no batch for this long, its stream ends, so that another watcher can connect.
 const SEND_TIMEOUT: Duration = Duration::from_secs(60);
+/// On a server with tokens, administrators can have this many watchers beyond the limit.
+const ADMIN_WATCHERS: u64 = 4;
 /// Time after which a refused watcher can try again.
 const WATCH_AGAIN: Duration = Duration::from_secs(5);
 
@@ -40,14 +44,18 @@ const WATCH_AGAIN: Duration = Duration::from_secs(5);
 pub fn watch(api: &Api, call: &ApiCall, request: &v1::WatchEventsRequest, is_sdk: bool) -> Result<EventBatches> {
     let namespace = call.namespace_filter(&api.blocks, request.handle)?;
     let max = api.config.limits.max_watchers;
-    let slot = api.clients.watchers.take(call.caller.tenant, 1, max.into()).ok_or_else(|| {
+    let is_admin = call.role == kvkeep_core::Role::Admin && api.config.auth.tokens_file.is_some();
+    let beyond = if is_admin { ADMIN_WATCHERS } else { 0 };
+    let slot = api.clients.watchers.take(call.caller.tenant, 1, u64::from(max) + beyond).ok_or_else(|| {
         Error::new(ErrorKind::Throttled, "too many event watchers")
             .with("limits.max_watchers", max)
             .retry_after(WATCH_AGAIN)
     })?;
     let (batches, receiver) = mpsc::channel(BATCHES_AHEAD);
     let wants_empty = request.want_empty_batches;
-    let watcher = Watcher { blocks: Arc::clone(&api.blocks), caller: call.caller, namespace, wants_empty, batches };
+    let memory = call.memory.clone();
+    let watcher =
+        Watcher { blocks: Arc::clone(&api.blocks), caller: call.caller, namespace, wants_empty, batches, memory };
     let (snapshot, after) = (request.snapshot, request.after_sequence);
     crate::tasks::spawn(async move {
         watcher.run(snapshot, after).await;
@@ -67,6 +75,7 @@ struct Watcher {
     /// It also gets batches without events.
     wants_empty: bool,
     batches: mpsc::Sender<Result<v1::EventBatch, Status>>,
+    memory: CallMemory,
 }
 
 impl Watcher {
@@ -137,8 +146,15 @@ impl Watcher {
         self.send(v1::EventBatch { sequence, snapshot_end: true, ..Default::default() }).await
     }
 
-    /// Sends a batch. `None`: the watcher has disconnected, or accepts nothing for [`SEND_TIMEOUT`].
+    /// Sends a batch. `None`: the watcher has disconnected, accepts nothing for [`SEND_TIMEOUT`], or lacks memory.
     async fn send(&self, batch: v1::EventBatch) -> Option<()> {
+        let bytes: usize =
+            batch.events.iter().map(|event| size_of_val(event) + size_of_val(&event.token_ids[..])).sum();
+        let waiting = 1 + self.batches.max_capacity() - self.batches.capacity();
+        if let Err(error) = self.memory.cover((bytes * waiting) as u64) {
+            self.batches.send_timeout(Err(refusal(error)), SEND_TIMEOUT).await.ok()?;
+            return None;
+        }
         self.batches.send_timeout(Ok(batch), SEND_TIMEOUT).await.ok()
     }
 

@@ -9,7 +9,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use http_body_util::{BodyExt as _, Limited};
 use hyper::body::Frame;
-use kvkeep_core::{Error, ErrorKind};
+use kvkeep_core::{Error, ErrorKind, Role};
 use kvkeep_proto::SERVER_EPOCH_KEY;
 use tonic::Status;
 use tonic::body::Body;
@@ -18,18 +18,23 @@ use tonic::service::Routes;
 use tower::Service as _;
 
 use super::headers::CallHeaders;
+use super::replies::ChargedReplies;
+use super::requests;
 use super::rights::{ArrivedCall, refusal};
 use crate::api::Api;
 use crate::clients::auth::unauthenticated;
 use crate::clients::callers::TokenUse;
 use crate::clients::connection::{Connection, HELLO_TIMEOUT};
-use crate::clients::unsent_replies::charge_body;
+use crate::clients::grants::confirm_when_sent;
+use crate::clients::memory::{CallMemory, Payer};
 use crate::net::listener::MAX_UNAUTHENTICATED_BYTES;
 
 /// The beginning of the paths of health checks and reflection.
 const STANDARD_SERVICES: &str = "/grpc.";
 /// This call can have its token in its message.
 const HELLO: &str = "/kvkeep.v1.Blocks/Hello";
+const GET: &str = "/kvkeep.v1.Blocks/Get";
+const ADMIN_SERVICE: &str = "/kvkeep.v1.Admin/";
 /// Longest name of a method in the audit log, in bytes.
 const MAX_NAME_BYTES: usize = 64;
 
@@ -43,7 +48,6 @@ pub struct Gate {
 impl Gate {
     /// Serves a call.
     pub fn serve(self, request: Request<Body>) -> BoxFuture<'static, Response<Body>> {
-        // This timer starts before that of tonic, which would report a passed deadline as CANCELLED.
         let deadline = CallHeaders(request.headers()).timeout().map(tokio::time::sleep);
         Box::pin(async move {
             let result = tokio::select! {
@@ -65,16 +69,17 @@ impl Gate {
         // The connection has the same limits, but only until any of its callers has authenticated.
         let limited = |body| Limited::new(body, MAX_UNAUTHENTICATED_BYTES);
         if path == HELLO {
-            let Ok(Ok(message)) = tokio::time::timeout(HELLO_TIMEOUT, limited(body).collect()).await else {
-                return Err(failure(
-                    ErrorKind::InvalidArgument,
-                    "a hello must arrive within 2 s, and have at most 256 KiB",
-                ));
-            };
+            let body = requests::charge(&self.api, &mut head, body, Payer::Unknown)?;
+            let invalid =
+                || failure(ErrorKind::InvalidArgument, "a hello must arrive within 2 s, and have at most 256 KiB");
+            let message = tokio::time::timeout(HELLO_TIMEOUT, limited(body).collect()).await.map_err(|_| invalid())?;
+            let message =
+                message.map_err(|error| error.downcast::<Status>().map_or_else(|_| invalid(), |status| *status))?;
             return self.run(Request::from_parts(head, Body::new(message)), std::future::pending().boxed()).await;
         }
         if path.starts_with(STANDARD_SERVICES) {
             let revoked = revocation(call.optional_token().await?);
+            let body = requests::charge(&self.api, &mut head, body, Payer::Unknown)?;
             let stopping = self.api.blocks.stopping().clone();
             // Their streams have no end of their own, and would delay the stop of the server.
             let end = async move {
@@ -87,6 +92,11 @@ impl Gate {
         }
         let rights = call.rights().await?;
         let revoked = revocation(rights.token.clone());
+        let payer = match rights.client.role {
+            Role::Admin if path.starts_with(ADMIN_SERVICE) => Payer::Administrator(rights.client.tenant),
+            _ => Payer::Tenant(rights.client.tenant),
+        };
+        let body = requests::charge(&self.api, &mut head, body, payer)?;
         head.extensions.insert(rights);
         let epoch = self.api.inspect_api.epoch;
         let mut response = self.run(Request::from_parts(head, body), revoked.boxed()).await?;
@@ -100,11 +110,13 @@ impl Gate {
         request: Request<Body>,
         mut end: BoxFuture<'static, Status>,
     ) -> Result<Response<Body>, Status> {
+        let memory: CallMemory = super::extension(request.extensions())?;
+        let budget = (request.uri().path() != GET).then(|| Arc::clone(&self.api.clients.memory));
         tokio::select! {
             biased;
             status = &mut end => Err(status),
             Ok(response) = self.routes.call(request) => {
-                Ok(charge_body(response).map(|body| Body::new(EndingBody(Some((body, end))))))
+                Ok(confirm_when_sent(response).map(|body| Body::new(EndingBody(Some((ChargedReplies::new(body, memory, budget), end))))))
             }
         }
     }
@@ -127,7 +139,7 @@ async fn revocation(token: Option<TokenUse>) -> Status {
 }
 
 /// The replies of a call, and what can end them early. `None`: that has happened.
-struct EndingBody(Option<(Body, BoxFuture<'static, Status>)>);
+struct EndingBody(Option<(ChargedReplies, BoxFuture<'static, Status>)>);
 
 impl hyper::body::Body for EndingBody {
     type Data = Bytes;

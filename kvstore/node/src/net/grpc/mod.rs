@@ -1,21 +1,27 @@
 //! The gRPC services. [`crate::api`] serves each request; this module finds the client of a call and encodes errors.
 //!
-//! A call passes the [`gate`], where its `headers` decide its `rights`. This file then checks its role and its common `fields`.
-//! `put`, `streams` and `events` have the calls with several messages.
+//! [`http2`] serves a connection on its `socket`. A call passes the [`gate`], where its `headers` decide its `rights`. This file
+//! then checks its role and its common `fields`. `put`, `streams` and `events` have the calls with several messages.
+//! `requests`, `replies` and `windows` charge the memory of a call.
 
 mod events;
 mod fields;
 pub mod gate;
 mod headers;
+pub mod http2;
 mod put;
+mod replies;
+pub mod requests;
 mod rights;
+mod socket;
 mod streams;
+mod windows;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use kvkeep_core::catalogue::WeightsAge;
-use kvkeep_core::{Result, Role, TenantId};
+use kvkeep_core::{Result, Role};
 use kvkeep_proto::v1;
 use kvkeep_store::reservations::ReservationId;
 use kvkeep_wire::convert::{self, status_from_error};
@@ -24,12 +30,11 @@ use tonic::{Extensions, Request, Response, Status, Streaming};
 
 use crate::api::call_meter::CallMeter;
 use crate::api::deadline::{LAST_STEPS, ending_by};
-use crate::api::put::write_reply;
+use crate::api::put::{PutKind, write_reply};
 use crate::api::roles::ClientRequest;
 use crate::api::{Api, ApiCall, save, within};
 use crate::clients::audit::AuditedCall;
 use crate::clients::connection::Connection;
-use crate::clients::unsent_replies;
 use fields::CommonFields;
 use headers::CallHeaders;
 use put::{StreamedPut, next_message};
@@ -82,7 +87,7 @@ impl GrpcApi {
         if let Some(traceparent) = metadata.get("traceparent").and_then(|value| value.to_str().ok()) {
             context.get_or_insert_default().traceparent = traceparent.to_owned();
         }
-        let call = self.0.call(&client, context).map_err(refusal)?;
+        let call = ApiCall { memory: extension(&extensions)?, ..self.0.call(&client, context).map_err(refusal)? };
         let audited = message.audited(&self.0).map(|object| AuditedCall {
             tenant: self.0.catalogue.tenant_name(client.tenant),
             token: token.map(|token| token.hash),
@@ -109,17 +114,13 @@ fn reply<T>(reply: Result<T>) -> GrpcResult<T> {
     reply.map(Response::new).map_err(|e| status_from_error(&e))
 }
 
-impl GrpcApi {
-    /// Makes a reply that counts for the memory of unsent replies until the client has received it.
-    fn charged<T: Message>(&self, tenant: TenantId, result: Result<T>) -> GrpcResult<T> {
-        let charge = |reply: T| {
-            let charge = unsent_replies::charge(&self.0.clients.unsent_replies, tenant, reply.encoded_len())?;
-            let mut response = Response::new(reply);
-            response.extensions_mut().insert(charge);
-            Ok(response)
-        };
-        result.and_then(charge).map_err(|e| status_from_error(&e))
-    }
+/// Makes a reply with leases or reservations, which end unless it is sent.
+fn granting<T: Message>(call: &ApiCall, result: Result<T>) -> GrpcResult<T> {
+    // Its memory must not be refused after they have been confirmed.
+    let cover = |message: T| call.memory.cover((requests::HEAD_BYTES + message.encoded_len()) as u64).map(|()| message);
+    let mut response = reply(result.and_then(cover))?;
+    response.extensions_mut().insert(Arc::clone(&call.grants));
+    Ok(response)
 }
 
 /// Implements a service. Each method in the list has one request and one reply, and calls the function after `=`, of [`Api`] or of a part.
@@ -142,7 +143,7 @@ macro_rules! service {
                 if let Some(audited) = audited {
                     audited.finish(&result);
                 }
-                self.charged(call.caller.tenant, result)
+                reply(result)
             })+
             $($other)*
         }
@@ -154,7 +155,6 @@ service! {
     register_namespace(RegisterNamespaceRequest) -> RegisterNamespaceReply = register_namespace in catalogue_api;
     update_weights(UpdateWeightsRequest) -> UpdateWeightsReply = update_weights in catalogue_api;
     remove_namespace(RemoveNamespaceRequest) -> RemoveNamespaceReply = remove_namespace in catalogue_api;
-    lease(LeaseRequest) -> LeaseReply = lease;
     touch(TouchRequest) -> TouchReply = touch;
     prefetch(PrefetchRequest) -> PrefetchReply = prefetch;
     release(ReleaseRequest) -> ReleaseReply = release;
@@ -172,17 +172,31 @@ service! {
 
         async fn lookup(&self, request: Request<v1::LookupRequest>) -> GrpcResult<v1::LookupReply> {
             let (call, request, _) = self.open(request).await?;
-            self.charged(call.caller.tenant, self.0.lookup(call, request.queries, false).await)
+            let api = Arc::clone(&self.0);
+            let own = call.clone();
+            let looking = async move { api.lookup(own, request.queries, false).await };
+            let found = match self.0.cluster {
+                None => looking.await,
+                // Only a search that runs to its end knows the leases that it has taken on other nodes.
+                Some(_) => crate::tasks::spawn(looking).await.unwrap_or_else(|_| Err(crate::tasks::cut_short())),
+            };
+            granting(&call, found)
+        }
+
+        async fn lease(&self, request: Request<v1::LeaseRequest>) -> GrpcResult<v1::LeaseReply> {
+            let (call, request, _) = self.open(request).await?;
+            let _meter = CallMeter::start(&self.0.telemetry, &call, "lease");
+            granting(&call, ending_by(call.deadline + LAST_STEPS, self.0.lease(&call, request)).await)
         }
 
         async fn reserve(&self, request: Request<v1::ReserveRequest>) -> GrpcResult<v1::ReserveReply> {
             let (call, request, _) = self.open(request).await?;
-            self.charged(call.caller.tenant, self.0.reserve(&call, request).await)
+            granting(&call, self.0.reserve(&call, request, PutKind::InSteps).await)
         }
 
         async fn commit(&self, request: Request<v1::CommitRequest>) -> GrpcResult<v1::CommitReply> {
             let (call, request, _) = self.open(request).await?;
-            self.charged(call.caller.tenant, self.0.commit(&call, request).await)
+            reply(self.0.commit(&call, request).await)
         }
 
         type GetStream = streams::GetReplies;
@@ -192,6 +206,10 @@ service! {
             if request.chunk_bytes == 0 {
                 request.chunk_bytes = DEFAULT_CHUNK_BYTES;
             }
+            let chunk_bytes = request.chunk_bytes.min(self.0.config.limits.max_chunk_bytes);
+            let memory = call.memory.wait_for(replies::get_bytes(chunk_bytes));
+            // After its deadline, a get replies with nothing but misses.
+            tokio::time::timeout_at(call.deadline, memory).await.unwrap_or(Ok(())).map_err(refusal)?;
             reply(self.0.get(call, request).map(|get| streams::start(get, Arc::clone(&self.0))))
         }
 
@@ -246,7 +264,7 @@ service! {
             let (call, request, _) = self.open(request).await?;
             let _meter = CallMeter::start(&self.0.telemetry, &call, "save_session");
             let saving = save::save_session(&self.0, &call, request);
-            self.charged(call.caller.tenant, ending_by(call.deadline + LAST_STEPS, saving).await)
+            reply(ending_by(call.deadline + LAST_STEPS, saving).await)
         }
 
         type RestoreStream = streams::RestoreReplies;
@@ -267,6 +285,7 @@ service! {
     list_leases(ListLeasesRequest) -> ListLeasesReply = list_leases in inspect_api;
     list_tenants(ListTenantsRequest) -> ListTenantsReply = list_tenants in catalogue_api;
     set_tenant_quota(SetTenantQuotaRequest) -> SetTenantQuotaReply = set_tenant_quota in catalogue_api;
+    remove_tenant(RemoveTenantRequest) -> RemoveTenantReply = remove_tenant in catalogue_api;
     fsck(FsckRequest) -> FsckReply = fsck in inspect_api;
     list_nodes(ListNodesRequest) -> ListNodesReply = list_nodes in nodes_api;
     remove_node(RemoveNodeRequest) -> RemoveNodeReply = remove_node in members_api;

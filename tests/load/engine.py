@@ -42,8 +42,14 @@ class Engine(Actor):
         if self._gpu:
             self.journal.count("GPU: KiB copied directly", self._gpu.direct_bytes >> 10)
 
-    def _context(self, patience: Patience) -> kvkeep.Call:
-        return kvkeep.Call(self.draw.choice([b"", self.draw.randbytes(8)]), deadline=patience.deadline)
+    def _context(self, patience: Patience, has_id: bool = True) -> kvkeep.Call:
+        request_id = self.draw.choice([b"", self.draw.randbytes(8)]) if has_id else b""
+        return kvkeep.Call(request_id, deadline=patience.deadline, order=self._gpu and self._gpu.order())
+
+    def _wait_for_stream(self) -> None:
+        """The memory of a GPU returns to its stream at the end of a call, but the suite accesses it with the processor."""
+        if self._gpu:
+            eventually(self._gpu.order().is_due, what="the GPU's stream is idle", every=0.001)
 
     def _is_queued(self, patience: Patience) -> bool:
         return patience.cancel_after is not None or self.draw.random() < 0.5
@@ -117,6 +123,7 @@ class Engine(Actor):
             for index, reason in enumerate(kvkeep.REASONS[code] for code in result.reasons):
                 if reason not in MISSES or (reason and index < promised):
                     call.fail(reason, f"part {index}, of which {promised} are leased")
+        self._wait_for_stream()
         if result.in_doubt:
             self.journal.count("victims' memory: in doubt")
             eventually(self.namespace.settle, PATIENT_SECONDS, "no memory is in doubt")
@@ -142,20 +149,25 @@ class Engine(Actor):
         has_twin = prefix.blocks <= self.model.blocks_in(max(ORDINARY_BYTES)) and self.draw.random() < 0.2
         with ExitStack() as stack:
             call = stack.enter_context(self.call("put", prefix.name, prefix.blocks, retention))
-            context = kvkeep.Call(deadline=patience.deadline) if has_twin else self._context(patience)
+            context = self._context(patience, has_id=not has_twin)
             if has_twin:
                 # Two requests with a common prefix end at the same time, and their puts have no request ids.
                 twin = stack.enter_context(self.journal.call("put", prefix.name, prefix.blocks, retention))
                 twin_buffers = self._fill(self._twin_buffers, prefix)
-                twin_ticket = self.namespace.submit_put(prefix.keys, twin_buffers, queue=1, call=context, **options)
+                twin_context = self._context(patience, has_id=False)
+                twin_ticket = self.namespace.submit_put(
+                    prefix.keys, twin_buffers, queue=1, call=twin_context, **options
+                )
             if self._is_queued(patience):
                 ticket = self.namespace.submit_put(prefix.keys, buffers, call=context, **options)
                 _note_put(call, self._complete(ticket, patience, call).put_result)
             else:
                 _note_put(call, self.namespace.put_from(prefix.keys, buffers, call=context, **options))
+            self._wait_for_stream()
             self._buffers.clear()
             if has_twin:
                 _note_put(twin, self._complete(twin_ticket, patience, twin, queue=1).put_result)
+                self._wait_for_stream()
                 self._twin_buffers.clear()
                 self.journal.count("puts: twice at once")
 

@@ -227,7 +227,7 @@ impl DramEvictor {
             Reclaimed::Blocked | Reclaimed::NoCandidate => {}
         }
         if has_quota {
-            return self.quotas.revoke_excess_leases(tenant, Level::Upper) || evict(VictimChoice::For(tenant)) > 0;
+            return evict(VictimChoice::For(tenant)) > 0;
         }
         // Single slots of others do not help, and a small tenant could evict the whole cache before it reaches a part of its own.
         if reclaimed == Reclaimed::Blocked {

@@ -3,6 +3,9 @@
 //! Their parts move to other slots of their tenant, for which its least valuable blocks are evicted if necessary. Leases therefore
 //! keep no file, and no more is lost than the emptied memory held. A part cannot move while a client reads or writes it in place, so
 //! memory with such a part is passed over before anything is evicted for it.
+//!
+//! Leased parts have nowhere to go if their file is the last one of their tenant. If all the memory that a quota lacks is in such files,
+//! the quota prevails, and the file with the fewest leased parts is evicted.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -61,6 +64,15 @@ pub(super) enum Reclaimed {
 struct LeavingPart {
     found: Located,
     must_stay: bool,
+    /// Only a lease makes it stay.
+    is_kept_by_lease: bool,
+}
+
+/// The memory to be emptied.
+struct ChosenMemory {
+    candidate: ReclaimCandidate,
+    /// Leased parts that cannot move are evicted.
+    breaks_leases: bool,
 }
 
 /// Empties memory of the arena. See the module.
@@ -105,7 +117,7 @@ impl DramReclaimer {
             return Reclaimed::Blocked;
         }
         let reclaimed = match self.choose(need) {
-            Ok(candidate) => self.empty(&candidate, need).await,
+            Ok(chosen) => self.empty(&chosen, need).await,
             Err(reclaimed) => reclaimed,
         };
         match reclaimed {
@@ -117,11 +129,13 @@ impl DramReclaimer {
     }
 
     /// The best candidate that can be emptied completely.
-    fn choose(&self, need: &SlotNeed) -> Result<ReclaimCandidate, Reclaimed> {
-        let candidates = self.arena().candidates(need.tenant, need.len, &self.quotas.within_dram_quota());
+    fn choose(&self, need: &SlotNeed) -> Result<ChosenMemory, Reclaimed> {
+        let rights = self.quotas.dram_rights(need.tenant, need.len);
+        let candidates = self.arena().candidates(need.tenant, need.len, &rights);
         let mut refusal = if candidates.is_empty() { Reclaimed::NoCandidate } else { Reclaimed::Blocked };
         let mut awaited = None;
         let mut crowded = HashMap::<TenantId, u32>::new();
+        let mut leased = Vec::new();
         for candidate in candidates {
             // A short wait for one tenant's reads must not cost another tenant its memory.
             if awaited.is_some_and(|owner| owner != candidate.owner)
@@ -135,14 +149,28 @@ impl DramReclaimer {
                     refusal = Reclaimed::NotYet;
                 }
                 (Some(busy), is_fresh) if is_fresh || busy >= GIVE_UP_AFTER => {}
-                _ if self.has_room_beside(&candidate) => return Ok(candidate),
-                _ => *crowded.entry(candidate.owner).or_insert(0) += 1,
+                _ => {
+                    let mut staying = self.parts(&candidate);
+                    staying.retain(|part| part.must_stay);
+                    if self.has_room_beside(&candidate, &staying) {
+                        return Ok(ChosenMemory { candidate, breaks_leases: false });
+                    }
+                    *crowded.entry(candidate.owner).or_insert(0) += 1;
+                    if candidate.owner != need.tenant && staying.iter().all(|part| part.is_kept_by_lease) {
+                        leased.push((staying.len(), candidate));
+                    }
+                }
             }
         }
-        if !crowded.is_empty() {
-            self.victims.write_queue.hurry();
+        if crowded.is_empty() || refusal == Reclaimed::NotYet {
+            return Err(refusal);
         }
-        Err(refusal)
+        self.victims.write_queue.hurry();
+        if self.quotas.revoke_excess_leases(need.tenant, Level::Upper) {
+            return Err(Reclaimed::Progress);
+        }
+        let least_leased = leased.into_iter().filter(|_| rights.is_guaranteed).min_by_key(|(count, _)| *count);
+        least_leased.map(|(_, candidate)| ChosenMemory { candidate, breaks_leases: true }).ok_or(refusal)
     }
 
     /// The parts of a candidate, those that must stay first. Parts that the directory lacks are being stored or removed.
@@ -158,7 +186,10 @@ impl DramReclaimer {
         let found = directory.locate(&id.digest, id.group, id.rank).filter(|found| found.slot == Some(slot))?;
         let is_pinned = directory.promises().is_pinned(&id.digest, Level::Upper);
         drop(directory);
-        Some(LeavingPart { found, must_stay: is_pinned || !self.victims.may_drop(&found, false) })
+        let must_stay = is_pinned || !self.victims.may_drop(&found, false);
+        let is_kept_by_lease =
+            must_stay && !is_pinned && self.victims.may_drop(&Located { leased: false, ..found }, false);
+        Some(LeavingPart { found, must_stay, is_kept_by_lease })
     }
 
     /// The parts among these that can be dropped, and whose slots are then free.
@@ -168,12 +199,12 @@ impl DramReclaimer {
     }
 
     /// Whether the owner has enough other slots, free or evictable, for the parts of a candidate that must stay.
-    fn has_room_beside(&self, candidate: &ReclaimCandidate) -> bool {
-        let mut staying = BTreeMap::new();
-        for part in self.parts(candidate).iter().filter(|part| part.must_stay) {
-            *staying.entry(padded_len(part.found.len)).or_insert(0u64) += 1;
+    fn has_room_beside(&self, candidate: &ReclaimCandidate, staying: &[LeavingPart]) -> bool {
+        let mut by_size = BTreeMap::new();
+        for part in staying {
+            *by_size.entry(padded_len(part.found.len)).or_insert(0u64) += 1;
         }
-        staying.into_iter().all(|(len, count)| {
+        by_size.into_iter().all(|(len, count)| {
             let room = self.arena().room_beside(candidate.owner, len, Some(candidate));
             let lacking = count.saturating_sub(room.free);
             // The sample needs only its share of them.
@@ -182,7 +213,8 @@ impl DramReclaimer {
         })
     }
 
-    async fn empty(&self, candidate: &ReclaimCandidate, need: &SlotNeed) -> Reclaimed {
+    async fn empty(&self, chosen: &ChosenMemory, need: &SlotNeed) -> Reclaimed {
+        let ChosenMemory { candidate, breaks_leases } = chosen;
         let mut reclaimed = Reclaimed::NotYet;
         let had_parts = !self.arena().parts(candidate).is_empty();
         if !self.arena().begin(candidate, need.tenant, need.len) || candidate.is_fresh && !had_parts {
@@ -191,7 +223,9 @@ impl DramReclaimer {
         let mut exhausted = HashSet::new();
         let mut bytes = 0;
         for (n, part) in (1..).zip(self.parts(candidate)) {
-            if self.remove(candidate.owner, &part, &mut exhausted) {
+            if self.remove(candidate.owner, &part, &mut exhausted)
+                || *breaks_leases && part.is_kept_by_lease && self.victims.drop_despite_lease(&part.found)
+            {
                 reclaimed = Reclaimed::Progress;
                 bytes += u64::from(part.found.len);
             }
@@ -209,7 +243,7 @@ impl DramReclaimer {
 
     /// Moves or drops a part. `false`: it is still there. `exhausted` has the slot sizes for which the policy has offered no victim.
     fn remove(&self, owner: TenantId, part: &LeavingPart, exhausted: &mut HashSet<u32>) -> bool {
-        let LeavingPart { found, must_stay } = part;
+        let LeavingPart { found, must_stay, .. } = part;
         let arena = &self.victims.storage.arena;
         let Some(slot) = found.slot else { return true };
         for _ in 0..MAX_EVICTIONS {

@@ -90,11 +90,21 @@ impl DramVictims {
 
     /// Drops a copy, unless it was removed or must stay now: the lock of the directory was released after the victim was
     /// chosen.
-    pub(super) fn drop_dram(&self, part: &Located) -> bool {
+    fn drop_dram(&self, part: &Located) -> bool {
+        self.drop_if(part, |found| self.may_drop(&found, false))
+    }
+
+    /// Drops a copy that nothing but a lease keeps.
+    pub(super) fn drop_despite_lease(&self, part: &Located) -> bool {
+        part.slot.is_some_and(|slot| !self.storage.arena.is_pinned(slot))
+            && self.drop_if(part, |found| self.may_drop(&Located { leased: false, ..found }, false))
+    }
+
+    fn drop_if(&self, part: &Located, may_go: impl FnOnce(Located) -> bool) -> bool {
         let id = part.id;
         let now = self.clock.policy();
         let mut directory = self.storage.directory.lock();
-        if !directory.locate(&id.digest, id.group, id.rank).is_some_and(|found| self.may_drop(&found, false)) {
+        if !directory.locate(&id.digest, id.group, id.rank).is_some_and(may_go) {
             return false;
         }
         let worth = directory.eviction().index_value(&id.digest, now);

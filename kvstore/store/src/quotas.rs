@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use kvkeep_core::directory::{Level, Usage};
 use kvkeep_core::{Error, ErrorKind, Result, TenantId, TenantQuota};
+use kvkeep_tiers::dram::QuotaRights;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
@@ -128,14 +129,20 @@ impl QuotaAccounts {
         self.quota(tenant, Level::Upper).is_some()
     }
 
-    /// Tenants that use at most their quota in DRAM. Others must not take their memory.
-    pub(super) fn within_dram_quota(&self) -> Vec<TenantId> {
+    /// Whose memory a tenant may take for `len` more bytes in DRAM. Tenants that use at most their quota keep theirs, and a quota is
+    /// guaranteed if all of them fit into the tier.
+    pub(super) fn dram_rights(&self, tenant: TenantId, len: u32) -> QuotaRights {
         if !self.any.load(Ordering::Relaxed) {
-            return Vec::new();
+            return QuotaRights::default();
         }
         let quotas = self.storage.directory.lock().quotas().list();
         let is_within = |(quota, usage): &(TenantQuota, Usage)| quota.bytes[0].is_some_and(|b| usage.upper_bytes <= b);
-        quotas.iter().filter(|q| is_within(q)).map(|(quota, _)| quota.tenant).collect()
+        let all_bytes = quotas.iter().filter_map(|(quota, _)| quota.bytes[0]).fold(0, u64::saturating_add);
+        QuotaRights {
+            protected: quotas.iter().filter(|q| is_within(q)).map(|(quota, _)| quota.tenant).collect(),
+            is_guaranteed: all_bytes <= usable(self.storage.arena.config().capacity_bytes)
+                && self.quota(tenant, Level::Upper).is_some_and(|(used, quota)| used + u64::from(len) <= quota),
+        }
     }
 
     /// The durable bytes in a tenant's share of NVMe, and its size: the quota, or what the quotas leave to all other tenants. `None`: no

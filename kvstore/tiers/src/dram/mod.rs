@@ -52,7 +52,7 @@ pub use arena::{Arena, Slots};
 pub use lending::LendingLimit;
 pub use memory::UNIT_BYTES;
 pub use rdma_exposure::FileWatcher;
-pub use reclaim::ReclaimCandidate;
+pub use reclaim::{QuotaRights, ReclaimCandidate};
 pub use reclaimer::{Reclaimer, SlotSample};
 pub use recovery::AdoptionReport;
 pub use slot::{MappedSite, Pinned, Reserved};

@@ -4,7 +4,7 @@
 //! the same tenant, and a whole file, whose memory then goes into a new one. Their parts move to the free slots of their tenant, so the
 //! best candidate is the one that leaves the fewest bytes without a slot, and then the one with the fewest bytes to move. Tenants with less
 //! than an equal share of the arena lose files last. If a slot size or a tenant was active in the last two windows, it keeps its last extent,
-//! except from a much smaller tenant that has no other choice.
+//! unless a much smaller tenant, or the owner of an unused quota, has no other choice.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -18,6 +18,15 @@ use super::state::{AllocatorState, PROMISE};
 
 /// An active tenant can lose its last file to one that holds at most this fraction of the file's size.
 const MUCH_SMALLER: u64 = 4;
+
+/// What quotas mean for a search.
+#[derive(Debug, Default)]
+pub struct QuotaRights {
+    /// These tenants lose nothing to others.
+    pub protected: Vec<TenantId>,
+    /// The memory is guaranteed to the tenant that asks for it.
+    pub is_guaranteed: bool,
+}
 
 /// Extents to empty, and the cost.
 #[derive(Debug)]
@@ -96,7 +105,7 @@ pub(super) fn candidates(
     config: &ArenaConfig,
     tenant: TenantId,
     units: u32,
-    protected: &[TenantId],
+    rights: &QuotaRights,
     now: Instant,
 ) -> Vec<ReclaimCandidate> {
     state.roll_window(now);
@@ -106,11 +115,17 @@ pub(super) fn candidates(
     let mut places = Vec::from_iter(state.files_of(tenant).flat_map(|file| runs(state, file, units, now)));
     let may_go = |file: &&ArenaFile| match file.tenant {
         Some(owner) if owner == tenant => places.is_empty() && !file.could_hold(units),
-        Some(owner) => !protected.contains(&owner),
+        Some(owner) => !rights.protected.contains(&owner),
         None => false,
     };
     let files = state.all_files().filter(may_go).filter(|file| !file.is_awaited(now));
-    let files = Vec::from_iter(files.filter_map(|file| whole(state, config, file, short_bytes, tenant)));
+    let held = state.domains.get(&tenant).map_or(0, |domain| domain.file_bytes);
+    let may_take = |file: &ArenaFile, place: &ReclaimCandidate| {
+        !place.is_last || rights.is_guaranteed || held <= file.bytes() / MUCH_SMALLER
+    };
+    let files =
+        files.filter_map(|file| whole(state, config, file, short_bytes, tenant).filter(|place| may_take(file, place)));
+    let files = Vec::from_iter(files);
     if files.iter().filter_map(|place| state.file(place.file)).map(ArenaFile::bytes).sum::<u64>() >= short_bytes {
         places.extend(files);
     }
@@ -179,7 +194,7 @@ fn may_lose(state: &AllocatorState, file: &ArenaFile, size: u32, place: &Reclaim
         || !of_size().any(|(_, e)| e.live > 0 && is_active(e, state.window))
 }
 
-/// A whole file, if its tenant may lose it.
+/// A whole file, unless it has bad memory or is being emptied for another tenant.
 fn whole(
     state: &AllocatorState,
     config: &ArenaConfig,
@@ -197,17 +212,15 @@ fn whole(
     let elsewhere = domain.files.iter().filter(|i| **i != index).filter_map(|i| state.file(*i));
     let floor = elsewhere.flat_map(|f| f.extents.values()).any(|e| e.live > 0 && e.draining.is_none());
     let active = file.extents.values().any(|e| e.live > 0 && is_active(e, state.window));
-    let is_last = active && !floor;
-    let held = state.domains.get(&wanted_by).map_or(0, |domain| domain.file_bytes);
     let count = short_bytes.div_ceil(file.bytes());
     let used = file.extents.values().map(live_bytes).sum::<u64>();
-    (!is_last || held <= file.bytes() / MUCH_SMALLER).then(|| ReclaimCandidate {
+    Some(ReclaimCandidate {
         owner,
         is_fresh: file.leaving_for.is_none(),
         file: index,
         nonce: file.nonce,
         starts: None,
-        is_last,
+        is_last: active && !floor,
         is_within_share: domain.file_bytes < config.capacity_bytes / state.domains.len() as u64,
         is_filling: active && domain.files.last() == Some(&index) && file.bytes() < config.file_bytes() / 2,
         lost_bytes: domain.used_bytes.saturating_sub(domain.file_bytes - file.bytes()).min(used) * count,

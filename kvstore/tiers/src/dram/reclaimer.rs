@@ -14,7 +14,7 @@ use kvkeep_core::ids::{PartId, TenantId};
 use super::arena::{Arena, hand_out, take_out};
 use super::file::{BusySlots, SlotExtent, SlotState, slots_that_fit};
 use super::layout::{entry_id, slot_units};
-use super::reclaim::{self, ReclaimCandidate};
+use super::reclaim::{self, QuotaRights, ReclaimCandidate};
 use super::slot::Reserved;
 use super::slot_ref::{Purpose, SlotAt};
 
@@ -40,11 +40,11 @@ pub struct SlotSample {
 pub struct Reclaimer<'a>(pub &'a Arena);
 
 impl Reclaimer<'_> {
-    /// The memory that could become slots for `len` bytes of this tenant, best first. The tenants in `protected` lose nothing to others.
+    /// The memory that could become slots for `len` bytes of this tenant, best first.
     /// Empty if all other slot sizes and tenants have only their minimum of one extent.
-    pub fn candidates(&self, tenant: TenantId, len: u32, protected: &[TenantId]) -> Vec<ReclaimCandidate> {
+    pub fn candidates(&self, tenant: TenantId, len: u32, rights: &QuotaRights) -> Vec<ReclaimCandidate> {
         let mut state = self.0.shared().state.lock();
-        reclaim::candidates(&mut state, self.0.config(), tenant, slot_units(len.into()), protected, Instant::now())
+        reclaim::candidates(&mut state, self.0.config(), tenant, slot_units(len.into()), rights, Instant::now())
     }
 
     /// For how long one of the candidate's slots has been read or written. `None`: each slot that was in use at the first of

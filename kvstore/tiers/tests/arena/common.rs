@@ -6,7 +6,7 @@ use kvkeep_core::ids::{
     DigestKey, GroupId, Handle, Key, KeyDomain, NamespaceId, PartId, RankId, TenantId, WeightsVersion,
 };
 use kvkeep_core::{ChunkSums, Durability, PartMeta, SlotRef, Version};
-use kvkeep_tiers::dram::{Arena, ArenaConfig, NoRoom, NoRoomReason, Purpose, Reclaimer, Reserved};
+use kvkeep_tiers::dram::{Arena, ArenaConfig, NoRoom, NoRoomReason, Purpose, QuotaRights, Reclaimer, Reserved};
 use kvkeep_waiting::patience;
 use tempfile::TempDir;
 
@@ -38,7 +38,7 @@ pub fn open_empty(config: &ArenaConfig) -> Arena {
 /// Begins to empty the best memory for a slot, and returns its parts.
 pub fn reclaim(arena: &Arena, tenant: TenantId, len: u32) -> Vec<(SlotRef, PartId)> {
     let reclaimer = Reclaimer(arena);
-    let best = reclaimer.candidates(tenant, len, &[]).into_iter().next();
+    let best = reclaimer.candidates(tenant, len, &QuotaRights::default()).into_iter().next();
     best.filter(|best| reclaimer.begin(best, tenant, len)).map(|best| reclaimer.parts(&best)).unwrap_or_default()
 }
 

@@ -92,6 +92,9 @@ async fn answer(
         Message::Release(r) => {
             fake.call("release", peer, r, |state, r| Ok(Message::ReleaseReply(release(state, &r)))).await?
         }
+        Message::Lease(r) => {
+            fake.call("lease", peer, r, |_, _| Ok(Message::LeaseReply(v1::LeaseReply::default()))).await?
+        }
         Message::Touch(r) => {
             let touch = |state: &mut State, r: v1::TouchRequest| {
                 state.largest_batch = state.largest_batch.max(r.keys.len());

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use kvkeep_core::{DigestKey, Error, ErrorKind, KeyDomain};
 use kvkeep_proto::v1;
 use kvkeep_proto::v1::sessions_server::Sessions;
-use tokio_stream::Stream;
+use tokio_stream::{Stream, StreamExt as _};
 use tonic::{Request, Response, Status};
 
 use super::support::{Fake, State};
@@ -268,7 +268,11 @@ impl Sessions for Fake {
             })
             .await?
             .into_inner();
-        Ok(Response::new(Box::pin(tokio_stream::iter(steps.into_iter().map(Ok)))))
+        let steps = tokio_stream::iter(steps.into_iter().map(Ok));
+        if self.state.lock().stalls_restores {
+            return Ok(Response::new(Box::pin(steps.take(2).chain(tokio_stream::pending()))));
+        }
+        Ok(Response::new(Box::pin(steps)))
     }
 
     async fn close(&self, r: Request<v1::CloseSessionRequest>) -> Result<Response<v1::CloseSessionReply>, Status> {

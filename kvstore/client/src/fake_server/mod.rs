@@ -2,6 +2,7 @@
 
 mod calls;
 mod clock;
+mod deadlines;
 mod fake_blocks;
 mod fake_sessions;
 mod sessions;

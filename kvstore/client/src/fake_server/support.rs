@@ -75,6 +75,10 @@ pub struct State {
     pub largest_batch: usize,
     pub tokens: HashSet<String>,
     pub deadlines: Vec<u32>,
+    /// Every call waits this long, as behind a slow link.
+    pub delay: std::time::Duration,
+    /// A restore falls silent before its result.
+    pub stalls_restores: bool,
 }
 
 #[derive(Clone, Default)]
@@ -105,7 +109,9 @@ impl Fake {
     /// Serves gRPC and the block protocol on one socket.
     pub async fn serve_unix(self, listener: UnixListener) {
         let (grpc, incoming) = tokio::sync::mpsc::channel(1);
-        let server = tonic::transport::Server::builder().add_service(BlocksServer::new(self.clone()));
+        let server = tonic::transport::Server::builder()
+            .add_service(BlocksServer::new(self.clone()))
+            .add_service(SessionsServer::new(self.clone()));
         tokio::spawn(server.serve_with_incoming(ReceiverStream::new(incoming)));
         while let Ok((stream, _)) = listener.accept().await {
             let (fake, grpc) = (self.clone(), grpc.clone());
@@ -173,6 +179,10 @@ impl Fake {
         request: Req,
         act: impl FnOnce(&mut State, Req) -> Result<Rep, Status>,
     ) -> Result<Rep, Status> {
+        let delay = self.state.lock().delay;
+        if !delay.is_zero() {
+            tokio::time::sleep(delay).await;
+        }
         let fault = {
             let mut state = self.state.lock();
             *state.calls.entry(method).or_default() += 1;
@@ -330,11 +340,11 @@ impl Blocks for Fake {
         Ok(Response::new(Box::pin(tokio_stream::iter([Ok(batch), Err(Status::unavailable("gone"))]))))
     }
 
-    async fn prefetch(&self, _: Request<v1::PrefetchRequest>) -> Result<Response<v1::PrefetchReply>, Status> {
-        Err(Status::unimplemented("not here"))
+    async fn prefetch(&self, r: Request<v1::PrefetchRequest>) -> Result<Response<v1::PrefetchReply>, Status> {
+        self.answer("prefetch", r, |_, _| Ok(v1::PrefetchReply::default())).await
     }
-    async fn remove(&self, _: Request<v1::RemoveRequest>) -> Result<Response<v1::RemoveReply>, Status> {
-        Err(Status::unimplemented("not here"))
+    async fn remove(&self, r: Request<v1::RemoveRequest>) -> Result<Response<v1::RemoveReply>, Status> {
+        self.answer("remove", r, |_, _| Ok(v1::RemoveReply::default())).await
     }
     async fn stats(&self, _: Request<v1::StatsRequest>) -> Result<Response<v1::StatsReply>, Status> {
         Err(Status::unimplemented("not here"))

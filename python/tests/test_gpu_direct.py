@@ -285,6 +285,7 @@ with stalled():
 
 @pytest.mark.parametrize("path", ["direct", "staged", "tcp"])
 def test_parts_that_are_stored_or_being_written_stay_on_the_gpu(store: Store, path: str) -> None:
+    store.configure("limits.stall_ms = 600000")
     engine = Engine(store.endpoint, transport="port" if path == "tcp" else "fastest", direct_copies=path != "staged")
     if path == "direct":
         engine.pinned()

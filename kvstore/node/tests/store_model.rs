@@ -113,6 +113,7 @@ fn wish(handle: Handle, prefix: u8, index: u8, len: usize, durability: Durabilit
         unordered: false,
         durability,
         keep: false,
+        rivalry: kvkeep_store::writer::Rivalry::default(),
         max_bytes: 0,
         ttl: None,
     }
@@ -456,6 +457,7 @@ async fn a_block_that_several_clients_put_while_the_arena_is_full_has_the_class_
     let mut config = config(dir.path(), NVME);
     // With this limit, one client can reserve the whole arena.
     config.limits.max_reserved_bytes = ByteSize::mib(256);
+    config.limits.stall_ms = 600_000;
     let node = open_as(config).await;
     let handle = namespace(&node).await;
     for round in 0..4u8 {

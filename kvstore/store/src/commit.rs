@@ -48,6 +48,8 @@ impl BlockStore {
         parts: Vec<(ReservationId, Vec<u32>)>,
     ) -> Vec<(ReservationId, Result<CommittedPart>)> {
         let commit = Commit { store: self, caller, info };
+        let writers = self.reservations.lock().writers(parts.iter().map(|(id, _)| *id), caller.tenant);
+        writers.iter().for_each(|writer| writer.note_waiting());
         let mut results = Vec::with_capacity(parts.len());
         let mut waiting = FuturesOrdered::new();
         for (n, slice) in parts.chunks(SLICE_PARTS).enumerate() {
@@ -66,6 +68,7 @@ impl BlockStore {
         while let Some(result) = waiting.next().await {
             results.push(result);
         }
+        writers.iter().for_each(|writer| writer.note_progress(self.clock.monotonic()));
         results
     }
 }

@@ -39,6 +39,8 @@ pub struct StoreLimits {
     pub max_mapped_bytes: ByteSize,
     /// Time to write and commit a reserved part, in milliseconds.
     pub reservation_ms: u32,
+    /// Time without progress after which a writer has stalled, in milliseconds.
+    pub stall_ms: u32,
     /// Maximum number of events that are kept for watchers.
     pub max_events: u32,
     /// Maximum number of events that are kept for `explain`.

@@ -9,9 +9,9 @@ use super::{BlockStore, StoreUsage};
 impl BlockStore {
     /// Current usage.
     pub fn usage(&self) -> StoreUsage {
-        let (reservations, reserved_bytes) = {
+        let (reservations, reserved_bytes, stalled_bytes) = {
             let reservations = self.reservations.lock();
-            (reservations.count(), reservations.bytes())
+            (reservations.count(), reservations.bytes(), reservations.stalled_bytes())
         };
         let directory = self.storage.directory.lock();
         let stored = directory.totals();
@@ -33,6 +33,7 @@ impl BlockStore {
             ghosts,
             reservations,
             reserved_bytes,
+            stalled_bytes,
             dirty_bytes: self.write_queue.dirty_bytes(),
             nvme_reads: self.promoter.under_way(),
             mapped: self.mapped.usage(),

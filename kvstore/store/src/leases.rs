@@ -127,6 +127,11 @@ impl Leases {
         Ok(self.storage.directory.lock().leases_mut().renew_lease(id, ttl, now)?.since(now))
     }
 
+    /// Whether a request of this instance has a lease.
+    pub fn exists(&self, caller: Caller, request: &RequestId) -> bool {
+        self.storage.directory.read().leases().lease_of_request(caller.instance, request).is_some()
+    }
+
     /// Returns an error if the lease has ended or belongs to another instance.
     pub fn check_lease(&self, caller: Caller, id: LeaseId) -> Result<()> {
         if self.storage.directory.read().leases().lease_info(id).is_some_and(|l| l.instance == caller.instance) {

@@ -3,7 +3,6 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use kvkeep_core::{PartMeta, TenantId};
 use kvkeep_memory::cold_sums::cold_sums;
@@ -30,7 +29,8 @@ pub fn is_intact(part: &Pinned, meta: &PartMeta) -> bool {
     cold_sums(part).finish() == meta.sums
 }
 
-/// The slots of one call. Dropping this value ends the loan. All loans together hold at most `limits.max_mapped_bytes`.
+/// The slots of one call. Dropping this value ends the loan. The loans of an instance hold at most `limits.max_mapped_bytes`, and all
+/// together twice as much, so that a paused process leaves loans to the others.
 pub struct SlotLoan {
     store: Arc<BlockStore>,
     caller: Caller,
@@ -51,10 +51,12 @@ impl SlotLoan {
     }
 
     fn charge(&mut self, bytes: u64) -> bool {
-        let max = self.store.config.limits.max_mapped_bytes.0;
-        let add = |lent: u64| Some(lent + bytes).filter(|sum| *sum <= max);
-        let fits = self.store.lent_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_ok();
-        self.bytes += if fits { bytes } else { 0 };
+        let mut lent = self.store.lent.lock();
+        let fits = bytes <= self.store.config.limits.max_mapped_bytes.0 && lent.has_room(self.caller, bytes);
+        if fits {
+            lent.take(self.caller, bytes);
+            self.bytes += bytes;
+        }
         fits
     }
 
@@ -66,7 +68,7 @@ impl SlotLoan {
 
     /// Lends a part for reading, whichever file it is in. `false`: it must be copied.
     pub fn keep_part(&mut self, part: &Pinned) -> bool {
-        let fits = !part.is_hidden() && self.charge(part.len() as u64);
+        let fits = !part.is_hidden() && self.store.storage.may_lend(part.slot()) && self.charge(part.len() as u64);
         self.parts.extend(fits.then(|| part.clone()));
         fits
     }
@@ -81,6 +83,7 @@ impl SlotLoan {
         let slots = || taken.iter().filter_map(|(_, reservation)| reservation.slot.as_ref());
         let is_lent = taken.len() == ids.len()
             && slots().all(|slot| !slot.is_hidden() && self.files.contains(&slot.file_and_offset().0))
+            && slots().all(|slot| store.storage.may_lend(slot.slot()))
             && self.charge(slots().map(|slot| slot.len() as u64).sum());
         let mut locations = Vec::new();
         for (id, mut reservation) in taken {
@@ -110,7 +113,7 @@ impl Drop for SlotLoan {
         if self.bytes > 0 {
             self.parts.clear();
             self.reserved.clear();
-            self.store.lent_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+            self.store.lent.lock().give_back(self.caller, self.bytes);
             self.store.dram_evictor.unblock();
         }
     }

@@ -10,6 +10,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use kvkeep_core::catalogue::NamespaceRecord;
 use kvkeep_core::checksum::RunningSums;
+use kvkeep_core::directory::Level;
 use kvkeep_core::size::ByteSize;
 use kvkeep_core::{
     ChunkSums, Digest, Durability, Error, ErrorKind, GroupId, Handle, Instant, Key, LeaseId, Lifetime, PartId,
@@ -19,6 +20,7 @@ use kvkeep_memory::values::ValueLayout;
 
 use super::put_search::PutSearch;
 use super::reservations::{NotReserved, Reservation, ReservationId};
+use super::writer::{Rivalry, Writer, WriterId};
 use super::{BlockStore, Caller, NO_ROOM_RETRY};
 
 /// One part of a put.
@@ -68,6 +70,8 @@ pub struct PutRequest {
     pub retained_by: RetainedBy,
     /// Wait for free memory or for NVMe instead of dropping parts.
     pub keep: bool,
+    /// How it treats other puts of the same parts. A put that is durable or has `keep` always writes them.
+    pub rivalry: Rivalry,
     /// Most bytes of slots to return. 0: the limit of the server.
     pub max_bytes: u64,
     /// Time to live, from the commit on.
@@ -90,7 +94,7 @@ pub enum PartAnswer {
     },
     /// The bytes are stored already. Commit without writing to raise the durability.
     Upgrade(ReservationId),
-    /// Another client is writing the part.
+    /// Another put is writing the part, and makes progress.
     InProgress {
         /// When to retry.
         retry_after: Duration,
@@ -112,6 +116,8 @@ pub struct ReserveAnswer {
     pub lease: Option<LeaseId>,
     /// Time in which renewed promises of present blocks were written to NVMe.
     pub disk_wait: Duration,
+    /// Names all its reservations, if there are any.
+    pub writer: Option<WriterId>,
 }
 
 /// When to retry for a part that another client is writing.
@@ -153,6 +159,10 @@ impl BlockStore {
             0 => self.config.limits.max_reserve_bytes.0,
             n => n.min(self.config.limits.max_reserve_bytes.0),
         };
+        let must_keep = put.keep || put.durability == Durability::Durable;
+        let rivalry = Rivalry { writes_anyway: put.rivalry.writes_anyway || must_keep, ..put.rivalry };
+        let quota = self.quotas.quota(caller.tenant, Level::Upper).map(|(_, quota)| quota);
+        let writer = Arc::new(Writer::new(caller, put.request.clone(), rivalry, quota));
         let mut draft = Draft { store: self, caller, reserves: ReserveAnswer::default() };
         let out = &mut draft.reserves;
         let mut present = Vec::new();
@@ -188,7 +198,7 @@ impl BlockStore {
                 _ => tokio::time::Instant::now(),
             };
             for part in &block.parts {
-                match self.reserve_part(caller, &put, part, &site, &mut search, until).await {
+                match self.reserve_part(&writer, &put, part, &site, &mut search, until).await {
                     Ok(answer) => {
                         if let PartAnswer::Slot(_) = answer {
                             granted_bytes += u64::from(part.len);
@@ -244,18 +254,22 @@ impl BlockStore {
             }
         }
         out.disk_wait = began.elapsed();
+        let has_reserved = out.answers.iter().any(|a| matches!(a, PartAnswer::Slot(_) | PartAnswer::Upgrade(_)));
+        out.writer = has_reserved.then_some(writer.id);
+        writer.note_progress(self.clock.monotonic());
         Ok(draft.finish())
     }
 
     async fn reserve_part(
         &self,
-        caller: Caller,
+        writer: &Arc<Writer>,
         put: &PutRequest,
         part: &NewPart,
         site: &BlockContext<'_>,
         search: &mut PutSearch<'_>,
         until: tokio::time::Instant,
     ) -> Result<PartAnswer> {
+        let caller = writer.caller;
         let id = PartId { digest: site.digest, group: part.group, rank: part.rank };
         let mut found = search.take(&id);
         if let Err(e) = site.namespace.layout.check_part(site.index, part.group, part.rank, u64::from(part.len)) {
@@ -269,6 +283,8 @@ impl BlockStore {
                     .with("limits.max_part_bytes", self.config.limits.max_part_bytes),
             ));
         }
+        // The parts of a block share its token ids.
+        let token_ids = site.block.token_ids.len().div_ceil(site.block.parts.len());
         let mut slot = None;
         loop {
             // If the part is kept only for sessions, a put for a client raises it like any other. The answer `present` is a
@@ -280,10 +296,13 @@ impl BlockStore {
                 let tier = if found.slot.is_some() { Tier::Dram } else { Tier::Nvme };
                 return Ok(PartAnswer::Present { tier, durability: found.durability, version: found.version, renewed });
             }
-            let other = self.reservations.lock().in_progress_elsewhere(&id, caller.instance, &put.request);
-            if let Some(ends) = other {
-                return Ok(self.in_progress_until(ends));
-            }
+            let has_room = {
+                let mut reservations = self.reservations.lock();
+                if let Some(ends) = reservations.in_progress_elsewhere(&id, writer) {
+                    return Ok(self.in_progress_until(ends));
+                }
+                reservations.has_room(caller, reservations.weight(part.len, token_ids))
+            };
             if found.is_some() {
                 slot = None;
                 break;
@@ -291,13 +310,17 @@ impl BlockStore {
             if slot.is_some() {
                 break;
             }
-            if !self.reservations.lock().has_room(caller.instance, caller.tenant, u64::from(part.len)) {
+            if !has_room {
                 return Err(self.too_much_reserved());
             }
             // Other clients may store the part while this put waits. The put then checks again, which saves the transfer.
             let mut room =
                 std::pin::pin!(self.dram_evictor.slot_for_put(caller.tenant, put.handle.namespace, part.len, until));
-            if let Some(at_once) = room.as_mut().now_or_never() {
+            let at_once = room.as_mut().now_or_never();
+            if !matches!(at_once, Some(Ok(_))) {
+                self.reservations.lock().note_shortage(self.clock.monotonic());
+            }
+            if let Some(at_once) = at_once {
                 slot = Some(at_once?);
                 break;
             }
@@ -307,8 +330,7 @@ impl BlockStore {
         }
         let upgrade = slot.is_none();
         let reservation = Reservation {
-            instance: caller.instance,
-            request: put.request.clone(),
+            writer: Arc::clone(writer),
             meta: PartMeta {
                 id,
                 tenant: caller.tenant,
@@ -335,9 +357,14 @@ impl BlockStore {
             sums: RunningSums::with_peaks(part.values.is_some()),
             values: part.values.clone(),
         };
-        let ends = self.clock.monotonic().after(self.config.limits.reservation_term());
+        let now = self.clock.monotonic();
+        let lifetime = now..now.after(self.config.limits.reservation_term());
         let reservation_id = ReservationId(rand::random());
-        let added = self.reservations.lock().add(reservation_id, reservation, ends);
+        let added = {
+            let mut reservations = self.reservations.lock();
+            let weight = reservations.weight(if upgrade { 0 } else { part.len }, token_ids);
+            reservations.add(reservation_id, reservation, weight, lifetime)
+        };
         match added {
             Ok(()) if upgrade => Ok(PartAnswer::Upgrade(reservation_id)),
             Ok(()) => Ok(PartAnswer::Slot(reservation_id)),
@@ -349,6 +376,7 @@ impl BlockStore {
     }
 
     fn too_much_reserved(&self) -> Error {
+        self.reservations.lock().note_shortage(self.clock.monotonic());
         let message = "too many bytes are reserved and not committed (limits.max_reserved_bytes): repeat the put, or run fewer at a time";
         Error::new(ErrorKind::Throttled, message)
             .with("limits.max_reserved_bytes", self.config.limits.max_reserved_bytes)
@@ -389,7 +417,7 @@ fn block_too_large(bytes: u64, max_reserved_bytes: ByteSize) -> Error {
     Error::new(ErrorKind::TooLarge, message).with("bytes", bytes).with("limits.max_reserved_bytes", max_reserved_bytes)
 }
 
-/// A reserve that has not finished. If the call is cancelled, dropping this value abandons its reservations.
+/// A reserve that has not finished. If the call is cancelled, dropping this value ends its reservations and its lease.
 struct Draft<'a> {
     store: &'a BlockStore,
     caller: Caller,
@@ -405,6 +433,9 @@ impl Draft<'_> {
 impl Drop for Draft<'_> {
     fn drop(&mut self) {
         self.store.abandon_answers(self.caller, &mut self.reserves.answers, 0);
+        if let Some(lease) = self.reserves.lease {
+            self.store.leases.release(self.caller, &[lease], &[]);
+        }
     }
 }
 

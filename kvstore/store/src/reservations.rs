@@ -5,12 +5,13 @@
 //!               |                          |
 //!               +--commit: removed         +--deadline, release, end of instance: removed when given back
 //! ```
-//! A part has at most one reservation. A second writer gets the answer `in_progress`. If the same request reserves a part
-//! again, it has not received the first answer. It then gets a new reservation, unless bytes were written to the first one.
+//! A part can have several reservations, and the first commit wins. While the newest one's writer makes progress, puts that may drop the
+//! part get the answer `in_progress`, which saves their transfer.
+//!
+//! A writer without progress for `limits.stall_ms` has stalled. Its reservations stay valid, but move to an account of their own, so
+//! that the other clients can reserve as much as before. If that account has no room for them, they end once another put lacks memory.
 
-use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, HashMap};
-use std::hash::Hash;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,8 +26,14 @@ use kvkeep_tiers::dram::Reserved;
 use kvkeep_tiers::io::IoBuf;
 use parking_lot::Mutex;
 
-/// A tenant with at most one of this many equal shares of the limit has reserved little.
-const SMALL_SHARE: u64 = 16;
+use super::Caller;
+use super::client_shares::{ClientShares, subtract};
+use super::writer::{Writer, WriterId};
+
+/// The memory that a reservation takes outside of its slot, without token ids.
+const HEAP_BYTES: u64 = 640;
+/// Reservations that use up `limits.max_reserved_bytes` take at most this much memory outside of their slots.
+const MAX_HEAP_BYTES: u64 = 64 << 20;
 
 /// An id that clients cannot guess.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -35,10 +42,7 @@ pub struct ReservationId(pub u64);
 /// The data for the commit. `S` is the memory, which tests replace.
 #[derive(Debug)]
 pub struct Reservation<S = Reserved> {
-    /// The instance that reserved it.
-    pub instance: InstanceId,
-    /// The inference request; empty: unknown.
-    pub request: RequestId,
+    pub(super) writer: Arc<Writer>,
     /// Metadata of the part. Version and checksums are set at the commit.
     pub meta: PartMeta,
     /// Wait for free memory or for NVMe instead of dropping the part.
@@ -98,16 +102,21 @@ enum ReservationState<S> {
 #[derive(Debug)]
 struct ReservationEntry<S> {
     state: ReservationState<S>,
-    instance: InstanceId,
-    tenant: TenantId,
+    writer: Arc<Writer>,
     part: PartId,
     len: u32,
+    /// What it counts in its account.
+    weight: u64,
+    /// It is in the account for stalled writers.
+    is_set_aside: bool,
+    /// When [`Reservations::expire`] looks at it next.
+    due: Instant,
     ends: Instant,
 }
 
 /// Why a part was not reserved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NotReserved {
+pub(super) enum NotReserved {
     /// Another reservation of it exists until this time.
     InProgress(Instant),
     /// The limit of reserved bytes, or the share of this instance, is reached.
@@ -118,29 +127,39 @@ pub enum NotReserved {
 #[derive(Debug)]
 pub struct Reservations<S = Reserved> {
     entries: HashMap<ReservationId, ReservationEntry<S>>,
-    by_part: HashMap<PartId, ReservationId>,
-    by_end: BTreeSet<(Instant, ReservationId)>,
-    by_instance: BTreeSet<(InstanceId, ReservationId)>,
-    /// Reserved bytes per instance.
-    of_instance: HashMap<InstanceId, u64>,
-    /// Reserved bytes per tenant.
-    of_tenant: HashMap<TenantId, u64>,
+    /// The newest reservation of each part, unless its writer has stalled.
+    newest: HashMap<PartId, ReservationId>,
+    /// The reservations that a repeated reserve replaces.
+    replaceable: HashMap<(PartId, InstanceId, RequestId), ReservationId>,
+    by_due: BTreeSet<(Instant, ReservationId)>,
+    by_writer: BTreeSet<(InstanceId, WriterId, ReservationId)>,
+    running: ClientShares,
+    stalled: ClientShares,
+    /// The bytes of all slots, and of those that are set aside.
     bytes: u64,
-    max_bytes: u64,
+    stalled_bytes: u64,
+    of_tenant: HashMap<TenantId, u64>,
+    stall_after: Duration,
+    /// When a put last lacked memory.
+    shortage: Option<Instant>,
 }
 
 impl<S> Reservations<S> {
-    /// `max_bytes`: limit of the reserved bytes of all clients together.
-    pub fn new(max_bytes: u64) -> Self {
+    /// `max_bytes` limits the writers that make progress, and `max_stalled_bytes` those that have made none for `stall_after`.
+    pub fn new(max_bytes: u64, max_stalled_bytes: u64, stall_after: Duration) -> Self {
         Self {
             entries: HashMap::new(),
-            by_part: HashMap::new(),
-            by_end: BTreeSet::new(),
-            by_instance: BTreeSet::new(),
-            of_instance: HashMap::new(),
-            of_tenant: HashMap::new(),
+            newest: HashMap::new(),
+            replaceable: HashMap::new(),
+            by_due: BTreeSet::new(),
+            by_writer: BTreeSet::new(),
+            running: ClientShares::new(max_bytes),
+            stalled: ClientShares::new(max_stalled_bytes),
             bytes: 0,
-            max_bytes,
+            stalled_bytes: 0,
+            of_tenant: HashMap::new(),
+            stall_after,
+            shortage: None,
         }
     }
 
@@ -154,104 +173,150 @@ impl<S> Reservations<S> {
         self.bytes
     }
 
+    /// Those of them that are set aside for stalled writers.
+    pub fn stalled_bytes(&self) -> u64 {
+        self.stalled_bytes
+    }
+
     /// Reserved bytes of a tenant.
     pub fn of_tenant(&self, tenant: TenantId) -> u64 {
         self.of_tenant.get(&tenant).copied().unwrap_or(0)
     }
 
-    /// Whether an instance may reserve `len` more bytes. It may have at most as many as remain for the others, and all
-    /// instances of a tenant together at most [`TenantId::max_share`], or a single reservation. The last part of the limit is only for
-    /// tenants that have reserved little. So clients that reserve and never write do not block the others.
-    pub fn has_room(&self, instance: InstanceId, tenant: TenantId, len: u64) -> bool {
-        let Some(left) = self.max_bytes.checked_sub(self.bytes.saturating_add(len)) else { return false };
-        let own = self.of_instance.get(&instance).copied().unwrap_or(0);
-        let (of_tenant, max_share) = (self.of_tenant(tenant), TenantId::max_share(self.max_bytes));
-        let max = if self.bytes + len > max_share { self.max_bytes / SMALL_SHARE } else { max_share };
-        (own == 0 || own + len <= left) && (of_tenant == 0 || of_tenant + len <= max)
+    /// What a reservation counts for the limits: the size of its slot, but no less than its share of [`MAX_HEAP_BYTES`]. This bounds
+    /// the number of tiny parts and of upgrades, and the token ids that they keep.
+    pub(super) fn weight(&self, slot_bytes: u32, token_ids: usize) -> u64 {
+        let heap_bytes = (HEAP_BYTES + 4 * token_ids as u64).min(MAX_HEAP_BYTES);
+        let share = (u128::from(heap_bytes) * u128::from(self.running.max())).div_ceil(MAX_HEAP_BYTES.into());
+        u64::from(slot_bytes).max(share as u64)
     }
 
-    /// The most bytes that [`Self::has_room`] allows an instance in several reservations, even if nobody else has any.
+    /// Whether a client may add a reservation of this weight.
+    pub(super) fn has_room(&self, caller: Caller, weight: u64) -> bool {
+        self.running.has_room(caller, weight)
+    }
+
+    /// Notes that a put was refused, or has to wait for memory.
+    pub(super) fn note_shortage(&mut self, now: Instant) {
+        self.shortage = Some(now);
+    }
+
+    /// The most bytes that an instance can have in several reservations, even if nobody else has any.
     pub fn max_of_instance(&self) -> u64 {
-        self.max_bytes / 2
+        self.running.max() / 2
     }
 
-    /// The end of the part's reservation, if it has one.
+    /// The end of the part's reservation, if a writer that makes progress has one.
     pub fn in_progress(&self, part: &PartId) -> Option<Instant> {
-        self.by_part.get(part).and_then(|id| self.entries.get(id)).map(|e| e.ends)
+        self.newest.get(part).and_then(|id| self.entries.get(id)).map(|e| e.ends)
     }
 
-    /// The same for a caller that is about to reserve the part. An earlier reservation of the same request is abandoned here if
-    /// nothing was written to it.
-    pub fn in_progress_elsewhere(
-        &mut self,
-        part: &PartId,
-        instance: InstanceId,
-        request: &RequestId,
-    ) -> Option<Instant> {
-        let id = *self.by_part.get(part)?;
-        let unheard_of =
-            |r: &Reservation<S>| r.written == 0 && r.lent.is_none() && r.instance == instance && r.request == *request;
-        if matches!(&self.entries.get(&id)?.state, ReservationState::Idle(reservation) if unheard_of(reservation)) {
+    /// The same for a writer that is about to reserve the part, and `None` if it need not give way.
+    ///
+    /// If its request has an unused reservation that is replaceable, the client may have missed that answer. That reservation ends here,
+    /// unless there is no request id, since it could then belong to any other put of the instance.
+    pub(super) fn in_progress_elsewhere(&mut self, part: &PartId, writer: &Writer) -> Option<Instant> {
+        let is_unused = |id: &ReservationId| match self.entries.get(id).map(|entry| &entry.state) {
+            Some(ReservationState::Idle(reservation)) => reservation.written == 0 && reservation.lent.is_none(),
+            _ => false,
+        };
+        let earlier = match self.replaceable.is_empty() {
+            true => None,
+            false => self.replaceable.get(&(*part, writer.caller.instance, writer.request.clone())).copied(),
+        };
+        if let Some(id) = earlier.filter(is_unused).filter(|id| self.entries[id].writer.id != writer.id) {
+            if writer.request.as_bytes().is_empty() {
+                return None;
+            }
             self.forget(id);
         }
-        self.in_progress(part)
+        let newest = self.entries.get(self.newest.get(part)?)?;
+        // A reserve that names a part twice gets it once.
+        (!writer.rivalry.writes_anyway || newest.writer.id == writer.id).then_some(newest.ends)
     }
 
     /// Adds a reservation.
     ///
     /// # Errors
     /// The reason why the part was not reserved.
-    pub fn add(
+    pub(super) fn add(
         &mut self,
         id: ReservationId,
         reservation: Reservation<S>,
-        ends: Instant,
+        weight: u64,
+        lifetime: std::ops::Range<Instant>,
     ) -> std::result::Result<(), NotReserved> {
         let len = if reservation.slot.is_some() { reservation.meta.len } else { 0 };
         let part = reservation.meta.id;
-        // The part is reserved, or the id is in use. In the second case, the caller retries with another id.
-        if let Some(other) = self.entries.get(self.by_part.get(&part).unwrap_or(&id)) {
-            return Err(NotReserved::InProgress(other.ends));
+        let writer = Arc::clone(&reservation.writer);
+        // If the id is in use, the caller retries with another one.
+        let same_id = self.entries.get(&id).map(|other| other.ends);
+        if let Some(ends) = same_id.or_else(|| self.in_progress_elsewhere(&part, &writer)) {
+            return Err(NotReserved::InProgress(ends));
         }
-        let (instance, tenant) = (reservation.instance, reservation.meta.tenant);
-        if !self.has_room(instance, tenant, u64::from(len)) {
+        let caller = writer.caller;
+        if !self.has_room(caller, weight) {
             return Err(NotReserved::TooManyBytes);
         }
+        self.running.take(caller, weight);
         if len > 0 {
-            *self.of_instance.entry(instance).or_default() += u64::from(len);
-            *self.of_tenant.entry(tenant).or_default() += u64::from(len);
+            self.bytes += u64::from(len);
+            *self.of_tenant.entry(caller.tenant).or_default() += u64::from(len);
         }
-        self.by_part.insert(part, id);
-        self.by_end.insert((ends, id));
-        self.by_instance.insert((instance, id));
-        self.bytes += u64::from(len);
-        self.entries.insert(
-            id,
-            ReservationEntry {
-                state: ReservationState::Idle(Box::new(reservation)),
-                instance,
-                tenant,
-                part,
-                len,
-                ends,
-            },
-        );
+        self.newest.insert(part, id);
+        if writer.rivalry.is_replaceable {
+            self.replaceable.insert((part, caller.instance, writer.request.clone()), id);
+        }
+        let ends = lifetime.end;
+        let due = ends.min(lifetime.start.after(self.stall_after));
+        self.by_due.insert((due, id));
+        self.by_writer.insert((caller.instance, writer.id, id));
+        let state = ReservationState::Idle(Box::new(reservation));
+        self.entries.insert(id, ReservationEntry { state, writer, part, len, weight, is_set_aside: false, due, ends });
         Ok(())
     }
 
-    fn forget(&mut self, id: ReservationId) -> Option<ReservationEntry<S>> {
-        let entry = self.entries.remove(&id)?;
-        self.by_part.remove(&entry.part);
-        self.by_end.remove(&(entry.ends, id));
-        self.by_instance.remove(&(entry.instance, id));
-        self.bytes -= u64::from(entry.len);
-        release(&mut self.of_instance, entry.instance, entry.len);
-        release(&mut self.of_tenant, entry.tenant, entry.len);
-        Some(entry)
+    fn forget(&mut self, id: ReservationId) {
+        let Some(ReservationEntry { writer, part, len, weight, is_set_aside, due, .. }) = self.entries.remove(&id)
+        else {
+            return;
+        };
+        let caller = writer.caller;
+        self.let_others_write(&part, id);
+        if writer.rivalry.is_replaceable {
+            let key = (part, caller.instance, writer.request.clone());
+            if self.replaceable.get(&key) == Some(&id) {
+                self.replaceable.remove(&key);
+            }
+        }
+        self.by_due.remove(&(due, id));
+        self.by_writer.remove(&(caller.instance, writer.id, id));
+        self.bytes -= u64::from(len);
+        subtract(&mut self.of_tenant, caller.tenant, len.into());
+        if is_set_aside {
+            self.stalled_bytes -= u64::from(len);
+            self.stalled.give_back(caller, weight);
+        } else {
+            self.running.give_back(caller, weight);
+        }
+    }
+
+    fn let_others_write(&mut self, part: &PartId, id: ReservationId) {
+        if self.newest.get(part) == Some(&id) {
+            self.newest.remove(part);
+        }
+    }
+
+    /// The writers of these reservations. Neighbours with the same one name it once.
+    pub(super) fn writers(&self, ids: impl Iterator<Item = ReservationId>, tenant: TenantId) -> Vec<Arc<Writer>> {
+        let writers = ids.filter_map(|id| self.entries.get(&id)).map(|entry| &entry.writer);
+        let mut writers = Vec::from_iter(writers.filter(|writer| writer.caller.tenant == tenant));
+        writers.dedup_by_key(|writer| writer.id);
+        writers.into_iter().cloned().collect()
     }
 
     fn find(&mut self, id: ReservationId, tenant: TenantId) -> Result<&mut ReservationEntry<S>> {
-        self.entries.get_mut(&id).filter(|e| e.tenant == tenant).ok_or_else(|| {
+        self.entries.get_mut(&id).filter(|e| e.writer.caller.tenant == tenant).ok_or_else(|| {
             Error::new(
                 ErrorKind::Expired,
                 "no such reservation: committed, abandoned or past its deadline; reserve again",
@@ -279,7 +344,7 @@ impl<S> Reservations<S> {
             Some(entry) if matches!(entry.state, ReservationState::Writing) => {
                 entry.state = ReservationState::Idle(reservation)
             }
-            Some(_) => drop(self.forget(id)),
+            Some(_) => self.forget(id),
             None => {}
         }
     }
@@ -289,12 +354,18 @@ impl<S> Reservations<S> {
         self.forget(id);
     }
 
+    /// If a write call has the bytes, their memory is freed when it returns them.
     fn end(&mut self, id: ReservationId) {
-        match self.entries.get_mut(&id) {
-            Some(ReservationEntry { state: state @ ReservationState::Writing, .. }) => *state = ReservationState::Ended,
-            Some(ReservationEntry { state: ReservationState::Ended, .. }) | None => {}
-            Some(ReservationEntry { state: ReservationState::Idle(_), .. }) => drop(self.forget(id)),
+        let Some(entry) = self.entries.get_mut(&id) else { return };
+        if matches!(entry.state, ReservationState::Idle(_)) {
+            return self.forget(id);
         }
+        entry.state = ReservationState::Ended;
+        let part = entry.part;
+        // It must not be found again.
+        self.by_due.remove(&(entry.due, id));
+        self.by_writer.remove(&(entry.writer.caller.instance, entry.writer.id, id));
+        self.let_others_write(&part, id);
     }
 
     /// Abandons a reservation of this tenant. `false`: there is none.
@@ -306,40 +377,59 @@ impl<S> Reservations<S> {
         ours
     }
 
-    /// Abandons at most `max` reservations of an instance. Returns how many; 0: there are no more.
-    pub fn end_instance(&mut self, instance: InstanceId, max: usize) -> usize {
-        let theirs = self.by_instance.range((instance, ReservationId(0))..).take_while(|(of, _)| *of == instance);
-        let theirs: Vec<_> = theirs.take(max).copied().collect();
-        for of_instance in &theirs {
-            // Remove the reservation from this index even if a write call has its bytes, so that it is found only once.
-            self.by_instance.remove(of_instance);
-            self.end(of_instance.1);
-        }
+    /// Abandons at most `max` reservations of an instance, or of one of its writers. Returns how many; 0: there are no more.
+    pub fn end_instance(&mut self, instance: InstanceId, only: Option<WriterId>, max: usize) -> usize {
+        let first = (instance, only.unwrap_or(WriterId(0)), ReservationId(0));
+        let last = (instance, only.unwrap_or(WriterId(u64::MAX)), ReservationId(u64::MAX));
+        let theirs = Vec::from_iter(self.by_writer.range(first..=last).take(max).map(|(_, _, id)| *id));
+        theirs.iter().for_each(|id| self.end(*id));
         theirs.len()
     }
 
-    /// Abandons at most `max` expired reservations. Returns how many.
+    /// Looks at no more than `max` reservations that may have expired or stalled. Returns how many it has abandoned.
     pub fn expire(&mut self, now: Instant, max: usize) -> usize {
-        let mut n = 0;
-        while n < max
-            && let Some((_, id)) = self.by_end.first().copied().filter(|(ends, _)| *ends <= now)
-        {
-            // If a write call has the bytes, the reservation is removed from the queue now, and its memory is freed when the
-            // call returns it.
-            self.by_end.pop_first();
-            self.end(id);
-            n += 1;
+        let mut ended = 0;
+        for _ in 0..max {
+            let Some((_, id)) = self.by_due.first().copied().filter(|(due, _)| *due <= now) else { break };
+            self.by_due.pop_first();
+            match self.review(id, now).zip(self.entries.get_mut(&id)) {
+                Some((due, entry)) => {
+                    entry.due = due.min(entry.ends);
+                    self.by_due.insert((entry.due, id));
+                }
+                None => {
+                    self.end(id);
+                    ended += 1;
+                }
+            }
         }
-        n
+        ended
     }
-}
 
-fn release<K: Eq + Hash>(reserved: &mut HashMap<K, u64>, of: K, len: u32) {
-    if let Entry::Occupied(mut entry) = reserved.entry(of) {
-        *entry.get_mut() -= u64::from(len);
-        if *entry.get() == 0 {
-            entry.remove();
+    /// Sets a reservation aside if its writer has stalled. Returns when to look again, or `None` if it must end.
+    fn review(&mut self, id: ReservationId, now: Instant) -> Option<Instant> {
+        let entry = self.entries.get_mut(&id).filter(|entry| entry.ends > now)?;
+        let stalls = entry.writer.last_progress(now).after(self.stall_after);
+        if stalls > now {
+            return Some(stalls);
         }
+        let ReservationEntry { part, weight, ends, .. } = *entry;
+        let Writer { caller, quota, .. } = *entry.writer;
+        // These bytes still count for the quota, half of which remains for the tenant's other clients.
+        let fits_quota = quota.is_none_or(|quota| self.stalled.of_tenant(caller.tenant) + weight <= quota / 2);
+        let fits = fits_quota && self.stalled.has_room(caller, weight);
+        if fits {
+            entry.is_set_aside = true;
+            self.stalled_bytes += u64::from(entry.len);
+            self.running.give_back(caller, weight);
+            self.stalled.take(caller, weight);
+        }
+        self.let_others_write(&part, id);
+        if fits {
+            return Some(ends);
+        }
+        let is_needed = self.shortage.is_some_and(|at| now.since(at) <= 2 * self.stall_after);
+        (!is_needed).then(|| now.after((self.stall_after / 8).max(super::types::TICK)))
     }
 }
 

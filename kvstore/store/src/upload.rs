@@ -14,7 +14,7 @@ use super::{BlockStore, Caller};
 /// Most reservations that one write call may use.
 const MAX_OPEN_RESERVATIONS: usize = 8192;
 
-/// One write call. It holds the slots that it fills, and returns them when it ends, even after an error.
+/// One write call. It holds each slot that it fills until the slot is full or the call ends, even with an error.
 pub struct Upload {
     store: Arc<BlockStore>,
     caller: Caller,
@@ -86,19 +86,18 @@ impl Upload {
                 return Err(Error::new(ErrorKind::TooLarge, "one write call can use at most 8192 reservations"));
             }
             None => {
-                let error = match self.store.reservations.lock().take(id, self.caller.tenant) {
-                    Ok(reservation) => {
-                        self.open.insert(id, reservation);
-                        None
-                    }
-                    Err(e) => Some(e),
-                };
                 let at = self.touched.len();
                 self.index.insert(id, at);
-                self.touched.push(Uploaded { id, error, bytes: 0 });
+                self.touched.push(Uploaded { id, error: None, bytes: 0 });
                 at
             }
         };
+        if self.touched[at].error.is_none() && !self.open.contains_key(&id) {
+            match self.store.reservations.lock().take(id, self.caller.tenant) {
+                Ok(reservation) => drop(self.open.insert(id, reservation)),
+                Err(e) => self.touched[at].error = Some(e),
+            }
+        }
         if let Some(Err(e)) = self.open.get_mut(&id).map(|r| check(r, offset, len)) {
             self.touched[at].error = Some(e);
             self.open.remove(&id);
@@ -121,6 +120,15 @@ impl Upload {
         reservation.written += len as u32;
         if let Some(at) = self.index.get(&id) {
             self.touched[*at].bytes = reservation.written;
+        }
+        if len > 0 {
+            reservation.writer.note_progress(self.store.clock.monotonic());
+        }
+        // If the client stalls, the reservations that this call does not hold can end.
+        if reservation.written == reservation.meta.len
+            && let Some(full) = self.open.remove(&id)
+        {
+            self.store.reservations.lock().give_back(id, full);
         }
     }
 
@@ -184,6 +192,7 @@ impl BlockStore {
             let copied = copy(slot.bytes_mut()?, &mut sums)?;
             reservation.sums = sums;
             reservation.written = reservation.meta.len;
+            reservation.writer.note_progress(self.clock.monotonic());
             Ok(copied)
         })();
         self.reservations.lock().give_back(id, reservation);

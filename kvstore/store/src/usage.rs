@@ -29,6 +29,8 @@ pub struct StoreUsage {
     pub reservations: usize,
     /// Their bytes.
     pub reserved_bytes: u64,
+    /// Those of them that are set aside for stalled writers.
+    pub stalled_bytes: u64,
     /// Bytes that are waiting to be written to NVMe.
     pub dirty_bytes: u64,
     /// Running reads from NVMe.

@@ -420,6 +420,7 @@ impl Config {
                 max_reserved_bytes: l.max_reserved_bytes,
                 max_mapped_bytes: l.max_mapped_bytes,
                 reservation_ms: l.reservation_ms,
+                stall_ms: l.stall_ms,
                 max_events: l.max_events,
                 max_history: l.max_history,
                 max_prefetch_queue: l.max_prefetch_queue,

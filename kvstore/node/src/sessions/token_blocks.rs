@@ -17,6 +17,7 @@ use kvkeep_proto::v1;
 use kvkeep_store::get::{Compare, Fetched};
 use kvkeep_store::put::{NewBlock, NewPart, PartAnswer, PutRequest};
 use kvkeep_store::transfer::TransferReason;
+use kvkeep_store::writer::Rivalry;
 use kvkeep_store::{BlockStore, Caller};
 
 use crate::catalogue::Registry;
@@ -147,11 +148,11 @@ impl TokenStore {
             durability: Durability::Durable,
             retained_by: RetainedBy::Sessions,
             keep: true,
+            rivalry: Rivalry::default(),
             max_bytes: 0,
             ttl: None,
             info: RequestInfo::NONE,
-            // A new id: another append with the same block then waits for this one.
-            request: RequestId::new(&rand::random::<[u8; 16]>())?,
+            request: RequestId::default(),
         };
         loop {
             let reserves = self.blocks.reserve(caller, put.clone(), until).await?;
@@ -178,12 +179,7 @@ impl TokenStore {
                     continue;
                 }
                 Some(PartAnswer::InProgress { .. }) | None => {
-                    if tokio::time::Instant::now() >= until {
-                        let message = "the token ids could not be written in time; try again";
-                        return Err(Error::new(ErrorKind::Throttled, message));
-                    }
-                    tokio::time::sleep(RETRY_AFTER).await;
-                    continue;
+                    return Err(Error::new(ErrorKind::Throttled, "the token ids got no memory; try again"));
                 }
             };
             let committed = self.blocks.commit(caller, RequestInfo::NONE, vec![(id, Vec::new())]).await;

@@ -109,6 +109,7 @@ impl Engine {
             durability: Durability::Cached,
             retained_by: RetainedBy::Caller,
             keep: true,
+            rivalry: kvkeep_store::writer::Rivalry::default(),
             max_bytes: 0,
             ttl: None,
         };

@@ -51,6 +51,7 @@ pub fn open(dram: (&Path, u64), nvme: (&Path, u64)) -> Result<Arc<BlockStore>> {
             max_reserved_bytes: quarter,
             max_mapped_bytes: quarter,
             reservation_ms: 60_000,
+            stall_ms: 60_000,
             // A node's rings are full, and these fill before the first round.
             max_events: 8192,
             max_history: 8192,

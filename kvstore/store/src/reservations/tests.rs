@@ -11,13 +11,15 @@ use shuttle::sync::{Arc, Mutex};
 use shuttle::{Config, Runner, thread};
 
 use super::*;
+use crate::writer::Rivalry;
 
 const ITERATIONS: usize = 4000;
 const SEED: u64 = 0x4b56_4b65_6570;
 const LEN: u32 = 100;
 const ONE: InstanceId = InstanceId([1; 16]);
 const TENANT: TenantId = TenantId(1);
-const ENDS: Instant = Instant(10);
+const ENDS: Instant = Instant(10_000);
+const STALL: Duration = Duration::from_secs(1);
 
 /// The state of the memory of one part's slots.
 #[derive(Default)]
@@ -101,8 +103,7 @@ fn reservation<S>(instance: InstanceId, tenant: TenantId, id: PartId, slot: S) -
         sums: ChunkSums::default(),
     };
     Reservation {
-        instance,
-        request: RequestId::default(),
+        writer: Writer::new(Caller { instance, tenant }, RequestId::default(), Rivalry::default(), None).into(),
         meta,
         keep: false,
         ttl: None,
@@ -119,7 +120,7 @@ fn reservation<S>(instance: InstanceId, tenant: TenantId, id: PartId, slot: S) -
 
 impl Node {
     fn new(fault: Fault) -> Arc<Self> {
-        let reservations = Mutex::new(Reservations::new(u64::from(LEN)));
+        let reservations = Mutex::new(Reservations::new(u64::from(LEN), 0, STALL));
         Arc::new(Self { reservations, memory: Arc::default(), fault })
     }
 
@@ -127,7 +128,7 @@ impl Node {
     fn reserve(&self, id: u64) -> Option<ReservationId> {
         let reservation = reservation(ONE, TENANT, part(), Slot::new(&self.memory));
         let id = ReservationId(id);
-        self.reservations.lock().unwrap().add(id, reservation, ENDS).is_ok().then_some(id)
+        self.reservations.lock().unwrap().add(id, reservation, LEN.into(), Instant(0)..ENDS).is_ok().then_some(id)
     }
 
     /// One write call.
@@ -163,7 +164,7 @@ impl Node {
         }
         match how {
             End::Expiry => _ = reservations.expire(ENDS, 9),
-            End::Instance => _ = reservations.end_instance(ONE, 9),
+            End::Instance => _ = reservations.end_instance(ONE, None, 9),
             End::Abandoned => _ = reservations.abandon(id, TENANT),
         }
     }
@@ -230,11 +231,11 @@ fn broken_reservations_are_caught() {
 
 #[test]
 fn instances_that_only_reserve_leave_memory_to_other_tenants() {
-    let mut reservations = Reservations::new(64 * u64::from(LEN));
+    let mut reservations = Reservations::new(64 * u64::from(LEN), 0, STALL);
     let mut reserve = |instance, tenant, n: u8| {
         let part = PartId { digest: Digest::from_slice(&[n; 16]).unwrap(), ..part() };
         let reservation = reservation(InstanceId([instance; 16]), TenantId(tenant), part, ());
-        reservations.add(ReservationId(n.into()), reservation, ENDS).is_ok()
+        reservations.add(ReservationId(n.into()), reservation, LEN.into(), Instant(0)..ENDS).is_ok()
     };
     let parts = 0..64;
     let reserved = parts.filter(|n| (0..8).any(|instance| reserve(instance, 1, *n))).count();
@@ -242,4 +243,56 @@ fn instances_that_only_reserve_leave_memory_to_other_tenants() {
     // The second tenant does not get all that is left.
     assert_eq!((100..200).filter(|n| (8..16).any(|instance| reserve(instance, 2, *n))).count(), 4);
     assert!((200..204).all(|n| reserve(100, 3, n)));
+}
+
+/// Reserves a part for a new writer of this instance, which makes its last progress at once.
+fn reserve_and_stall(reservations: &mut Reservations<()>, instance: u8, n: u8, now: Instant) -> bool {
+    let part = PartId { digest: Digest::from_slice(&[n; 16]).unwrap(), ..part() };
+    let reservation = reservation(InstanceId([instance; 16]), TENANT, part, ());
+    reservation.writer.note_progress(now);
+    reservations.add(ReservationId(n.into()), reservation, LEN.into(), now..ENDS).is_ok()
+}
+
+#[test]
+fn stalled_writers_leave_the_limit_to_others_and_end_only_if_their_memory_is_needed() {
+    let mut reservations = Reservations::new(8 * u64::from(LEN), 8 * u64::from(LEN), STALL);
+    let fill = |reservations: &mut _, first: u8, now| {
+        (first..first + 8).filter(|n| reserve_and_stall(reservations, *n, *n, Instant(now))).count()
+    };
+    assert_eq!(fill(&mut reservations, 0, 0), 6);
+    assert_eq!(reservations.expire(Instant(999), 99), 0);
+    assert_eq!(fill(&mut reservations, 10, 999), 0);
+    assert_eq!(reservations.expire(Instant(1000), 99), 0);
+    assert_eq!(reservations.stalled_bytes(), 6 * u64::from(LEN));
+    assert_eq!(fill(&mut reservations, 20, 1000), 6);
+    assert_eq!(reservations.expire(Instant(3000), 99), 0, "nobody needs their memory");
+    assert_eq!(reservations.stalled_bytes(), 6 * u64::from(LEN));
+    reservations.note_shortage(Instant(3000));
+    assert_eq!(reservations.expire(Instant(3200), 99), 6);
+    assert_eq!(reservations.expire(ENDS, 99), 6);
+    assert_eq!((reservations.bytes(), reservations.stalled_bytes(), reservations.of_tenant(TENANT)), (0, 0, 0));
+}
+
+#[test]
+fn a_writer_that_makes_progress_or_waits_for_the_server_has_not_stalled() {
+    let mut reservations = Reservations::new(1 << 20, 1 << 20, STALL);
+    let reservation = reservation(ONE, TENANT, part(), ());
+    let writer = reservation.writer.clone();
+    reservations.add(ReservationId(1), reservation, LEN.into(), Instant(0)..ENDS).unwrap();
+    let mut has_stalled = |now| {
+        reservations.expire(Instant(now), 9);
+        reservations.in_progress(&part()).is_none()
+    };
+    assert!(!has_stalled(5000));
+    writer.note_progress(Instant(5500));
+    assert!(!has_stalled(6499));
+    assert!(has_stalled(6500));
+}
+
+#[test]
+fn upgrades_and_token_ids_count_for_the_limit() {
+    let reservations = Reservations::<()>::new(64 << 30, 0, STALL);
+    assert_eq!(reservations.weight(2 << 20, 256), 2 << 20);
+    assert_eq!(reservations.weight(0, 0), HEAP_BYTES << 10);
+    assert!(reservations.weight(1, 4 << 20) > 16 << 30);
 }

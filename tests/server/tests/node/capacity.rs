@@ -10,11 +10,13 @@ use kvkeep_tests::raw::{self, Raw};
 use kvkeep_tests::{Node, Options, layouts, leaks, payload};
 use kvkeep_waiting::{in_time, patience};
 
+use super::stalled_writers::NO_STALLS;
+
 const MIB: u64 = 1 << 20;
 
 #[tokio::test]
 async fn of_8192_reserves_of_1_mib_on_a_small_arena_a_prefix_is_granted_and_nothing_leaks() {
-    let node = Node::start(Options { limits: "instance_grace_ms = 200\n".into(), ..Options::default() });
+    let node = Node::start(Options { limits: format!("instance_grace_ms = 200\n{NO_STALLS}"), ..Options::default() });
     let client = node.client().await;
     let mut raw = Raw::connect(&node).await;
     let handle = raw.namespace("test", &layouts::plain(MIB)).await;
@@ -65,7 +67,7 @@ async fn of_8192_reserves_of_1_mib_on_a_small_arena_a_prefix_is_granted_and_noth
 async fn a_reserve_beyond_the_limit_of_reserved_bytes_is_never_called_in_progress() {
     let node = Node::start(Options {
         dram_bytes: 64 * MIB,
-        limits: "max_reserved_bytes = \"16MiB\"\n".into(),
+        limits: format!("max_reserved_bytes = \"16MiB\"\n{NO_STALLS}"),
         nvme: "off = true\n".into(),
         ..Options::default()
     });

@@ -2,12 +2,15 @@
 
 use std::time::Duration;
 
-use kvkeep_client::convert::Retention;
+use kvkeep_client::convert::{self, Retention};
 use kvkeep_client::{Call, LookupQuery, PartOutcome, Put};
 use kvkeep_core::{Durability, RequestId};
+use kvkeep_proto::v1;
 use kvkeep_tests::raw::{self, Raw};
 use kvkeep_tests::{Node, Options, layouts, payload};
 use kvkeep_waiting::patience;
+
+use super::stalled_writers::NO_STALLS;
 
 const MIB: u64 = 1 << 20;
 const BLOCK: u64 = 8 * MIB;
@@ -76,12 +79,20 @@ async fn a_durable_block_that_two_engines_put_while_the_arena_is_full_outlives_a
 /// The reply to a reserve is lost. The client must be able to repeat the call and to store the block.
 #[tokio::test]
 async fn a_client_that_lost_the_answer_to_a_reserve_may_reserve_again() {
-    let node = Node::start(Options::default());
+    let node = Node::start(Options { limits: NO_STALLS.into(), ..Options::default() });
     let mut raw = Raw::connect(&node).await;
     let handle = raw.namespace("test", &layouts::plain(MIB)).await;
     let keys = payload::prefix(1, 1);
-    let lost = raw.slot(handle, &keys[0], MIB).await;
-    let slots = raw::slots(&raw.reserve(handle, &keys, MIB).await.unwrap());
+    let part = v1::PutPart { length: MIB, ..Default::default() };
+    let request = v1::ReserveRequest {
+        ctx: Some(v1::CallContext { request_id: "a request".into(), ..Default::default() }),
+        handle: Some(convert::handle_to_proto(handle)),
+        blocks: vec![v1::PutBlock { key: keys[0].clone(), parts: vec![part], token_ids: Vec::new() }],
+        ..Default::default()
+    };
+    let reserve = async |raw: &mut Raw| raw::slots(raw.blocks.reserve(request.clone()).await.unwrap().get_ref());
+    let lost = reserve(&mut raw).await[0];
+    let slots = reserve(&mut raw).await;
     assert_eq!(slots.len(), 1, "the client must not wait for its own reservation");
     let late = raw.write(vec![(lost, 0, payload::block(&keys[0], MIB as usize))]).await.unwrap();
     assert!(late.results[0].error.is_some(), "the first reservation must have ended: {late:?}");
@@ -89,6 +100,21 @@ async fn a_client_that_lost_the_answer_to_a_reserve_may_reserve_again() {
     let mut other = Raw::connect(&node).await;
     assert!(raw::slots(&other.reserve(handle, &keys, MIB).await.unwrap()).is_empty());
     raw.write(vec![(slots[0], 0, payload::block(&keys[0], MIB as usize))]).await.unwrap();
-    assert!(raw::slots(&raw.reserve(handle, &keys, MIB).await.unwrap()).is_empty(), "the bytes were written");
+    assert!(reserve(&mut raw).await.is_empty(), "the bytes were written");
     assert!(raw.commit(vec![(slots[0], Vec::new())]).await.unwrap().results[0].error.is_none());
+}
+
+/// Without a request id, the server cannot tell a repetition from another put of the same instance.
+#[tokio::test]
+async fn two_reserves_without_a_request_id_both_stay_valid_and_the_first_commit_wins() {
+    let node = Node::start(Options::default());
+    let mut raw = Raw::connect(&node).await;
+    let handle = raw.namespace("test", &layouts::plain(MIB)).await;
+    let key = payload::key(1, 0);
+    let slots = [raw.slot(handle, &key, MIB).await, raw.slot(handle, &key, MIB).await];
+    for (slot, is_second) in slots.into_iter().zip([false, true]) {
+        raw.write(vec![(slot, 0, payload::block(&key, MIB as usize))]).await.unwrap();
+        let result = raw.commit(vec![(slot, Vec::new())]).await.unwrap().results.remove(0);
+        assert_eq!((result.error, result.superseded), (None, is_second));
+    }
 }

@@ -13,6 +13,7 @@ use kvkeep_tests::raw::{self, Raw};
 use kvkeep_tests::{Node, Options, layouts, leaks, payload};
 use kvkeep_waiting::patience;
 
+use super::stalled_writers::NO_STALLS;
 use super::unshared_memory;
 
 const LIMIT: u64 = 16 << 20;
@@ -21,7 +22,7 @@ const TRANSPORTS: [Transport; 2] = [Transport::Socket, Transport::Port];
 const REFUSED_PARTS: &str = "kvkeep_put_refused_parts_total";
 
 fn start() -> Node {
-    Node::start(Options { limits: format!("max_reserved_bytes = {LIMIT}\n"), ..Options::default() })
+    Node::start(Options { limits: format!("max_reserved_bytes = {LIMIT}\n{NO_STALLS}"), ..Options::default() })
 }
 
 /// Connects a client with few connections and no retries, neither of which may limit a wait.

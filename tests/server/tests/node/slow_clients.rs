@@ -203,7 +203,8 @@ async fn silent_connections_lock_nobody_out() {
 /// A client reserves as much memory as it can, again and again, and never writes a byte.
 #[tokio::test]
 async fn a_client_that_only_reserves_leaves_memory_to_others() {
-    let node = Node::start(Options { dram_bytes: 64 << 20, ..Options::default() });
+    let limits = super::stalled_writers::NO_STALLS.into();
+    let node = Node::start(Options { dram_bytes: 64 << 20, limits, ..Options::default() });
     let mut hoarder = Raw::connect(&node).await;
     let handle = hoarder.namespace("test", &layouts::plain(BYTES as u64)).await;
     let mut reserved = 0;

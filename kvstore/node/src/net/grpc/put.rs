@@ -1,12 +1,10 @@
 //! A put in one call. The server reserves, writes and commits a few blocks at a time, so a put of any size holds little memory.
 //!
-//! It never waits for another writer while bytes are still arriving, because unread bytes fill the flow-control window of a connection
-//! that this writer may share. Instead it skips such parts, and waits for them at the end.
+//! It writes a part even if another put is writing it, because a reply means that all parts are stored, and the bytes arrive anyway.
 
 use std::collections::HashSet;
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use kvkeep_core::{Error, ErrorKind, InstanceId, SUM_CHUNK_BYTES};
@@ -19,13 +17,12 @@ use tokio::time::Instant;
 use tonic::{Code, Status, Streaming};
 
 use super::rights::refusal;
+use crate::api::put::PutKind;
 use crate::api::{Api, ApiCall, within};
 use crate::telemetry::traces::CallSpan;
 
 /// Most bytes that are reserved at a time, unless one block has more.
 const STEP_BYTES: u64 = 16 << 20;
-/// Time between two looks at a part that another client is writing.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
 
 fn invalid(message: &'static str) -> Error {
     Error::new(ErrorKind::InvalidArgument, message)
@@ -47,8 +44,8 @@ fn sum_count(part: &v1::PutPart) -> usize {
     part.length.div_ceil(SUM_CHUNK_BYTES as u64) as usize
 }
 
-/// One reserve with its commit. It is an instance of its own, so that concurrent puts of one caller cannot replace each other's
-/// reservations, and a failed or cancelled one leaves nothing behind.
+/// One reserve with its commit. It is an instance of its own, so that it shares no limit with the other callers that name none, and
+/// leaves nothing behind.
 struct PutStep {
     blocks: Arc<BlockStore>,
     call: ApiCall,
@@ -72,8 +69,6 @@ pub struct StreamedPut<'a> {
     /// The data of the first message, until it is used.
     first_data: Bytes,
     messages: Streaming<v1::PutRequest>,
-    /// The parts that other clients were writing, with the indexes of their blocks.
-    skipped: Vec<(usize, v1::PutPart)>,
     reply: v1::PutReply,
 }
 
@@ -107,26 +102,13 @@ impl<'a> StreamedPut<'a> {
             return Err(error.with("checksums", first.crc32.len()).with("expected", expected));
         }
         let sums = first.crc32.into_iter();
-        Ok(Self {
-            api,
-            call,
-            request,
-            blocks,
-            sums,
-            first_data: first.data,
-            messages,
-            skipped: Vec::new(),
-            reply: v1::PutReply::default(),
-        })
+        Ok(Self { api, call, request, blocks, sums, first_data: first.data, messages, reply: v1::PutReply::default() })
     }
 
     pub async fn run(mut self) -> Result<v1::PutReply, Status> {
         let mut next = self.store(self.step_from(0)).await?;
         while next < self.blocks.len() {
             next = self.store(self.step_from(next)).await?;
-        }
-        for (index, part) in std::mem::take(&mut self.skipped) {
-            self.wait_for(index, part).await?;
         }
         Ok(self.reply)
     }
@@ -155,7 +137,7 @@ impl<'a> StreamedPut<'a> {
         call.caller.instance = InstanceId(rand::random());
         call.span = call.span.map(CallSpan::sibling);
         let step = PutStep { blocks: Arc::clone(&self.api.blocks), call };
-        let reply = self.api.reserve(&step.call, request).await.map_err(refusal)?;
+        let reply = self.api.reserve(&step.call, request, PutKind::Streamed).await.map_err(refusal)?;
         Ok((step, reply))
     }
 
@@ -176,9 +158,13 @@ impl<'a> StreamedPut<'a> {
                     slot = Some(ReservationId(granted.reservation_id));
                     commits.push(v1::CommitPart { reservation_id: granted.reservation_id, crc32 });
                 }
-                Some(Answer::Upgrade(granted)) => commits.push(upgrade(granted)),
+                Some(Answer::Upgrade(granted)) => {
+                    commits.push(v1::CommitPart { reservation_id: granted.reservation_id, crc32: Vec::new() });
+                }
                 Some(Answer::Present(_)) => {}
-                Some(Answer::InProgress(_)) | None => self.skipped.push((index, part)),
+                Some(Answer::InProgress(_)) | None => {
+                    return Err(refusal(Error::new(ErrorKind::Unavailable, "a part got no slot: repeat the put")));
+                }
             }
             self.receive(index, part.length, slot).await?;
             self.reply.stored_parts += u32::from(slot.is_some());
@@ -232,6 +218,9 @@ impl<'a> StreamedPut<'a> {
             return Ok(());
         }
         let committed = self.api.commit(&step.call, v1::CommitRequest { ctx: None, parts }).await.map_err(refusal)?;
+        let superseded = committed.results.iter().filter(|result| result.superseded).count() as u32;
+        self.reply.stored_parts -= superseded;
+        self.reply.present_parts += superseded;
         match committed.results.into_iter().find_map(|result| result.error) {
             None => Ok(()),
             // The client knows nothing of reservations.
@@ -242,28 +231,4 @@ impl<'a> StreamedPut<'a> {
             Some(error) => Err(status_from_detail(&error)),
         }
     }
-
-    /// Waits until another client has stored a part, and gives it the durability of this put.
-    async fn wait_for(&mut self, index: usize, part: v1::PutPart) -> Result<(), Status> {
-        loop {
-            let block = v1::PutBlock { parts: vec![part], ..self.blocks[index].clone() };
-            let (step, mut reserved) = self.reserve(index, vec![block]).await?;
-            match reserved.answers.pop().and_then(|answer| answer.answer) {
-                Some(Answer::Present(_)) => return Ok(()),
-                Some(Answer::Upgrade(granted)) => return self.commit(step, vec![upgrade(granted)]).await,
-                Some(Answer::Refused(error)) => return Err(status_from_detail(&error)),
-                Some(Answer::InProgress(_)) if Instant::now() + LOOK_EVERY < self.call.deadline => {
-                    tokio::time::sleep(LOOK_EVERY).await;
-                }
-                _ => {
-                    let message = "another client began to put the same block, and has not stored it: repeat the put";
-                    return Err(refusal(Error::new(ErrorKind::Unavailable, message).with("block", index)));
-                }
-            }
-        }
-    }
-}
-
-fn upgrade(granted: v1::part_answer::Slot) -> v1::CommitPart {
-    v1::CommitPart { reservation_id: granted.reservation_id, crc32: Vec::new() }
 }

@@ -27,7 +27,6 @@ use crate::clients::Clients;
 use crate::clients::auth::Authenticator;
 use crate::clients::connection::Instances;
 use crate::clients::grants::Grants;
-use crate::clients::last_replies::LastReplies;
 use crate::cluster::{Cluster, ClusterMember, ClusterTransport, joined, recovered_cluster};
 use crate::config::{Config, PolicyClock};
 use crate::read::ReadPath;
@@ -214,7 +213,7 @@ impl Node {
             archive: archive.clone(),
             endpoints: OnceLock::new(),
             grants: Grants::new(&blocks, cluster.as_ref().map(|cluster| &cluster.remote)),
-            last_replies: LastReplies::default(),
+            last_replies: Arc::default(),
         });
         let node = Arc::new(Self {
             config,

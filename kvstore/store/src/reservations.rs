@@ -315,6 +315,12 @@ impl<S> Reservations<S> {
         writers.into_iter().cloned().collect()
     }
 
+    /// `None`: it has no reservations left.
+    pub(super) fn writer(&self, instance: InstanceId, id: WriterId) -> Option<Arc<Writer>> {
+        let mut own = self.by_writer.range((instance, id, ReservationId(0))..=(instance, id, ReservationId(u64::MAX)));
+        own.find_map(|(_, _, first)| self.entries.get(first)).map(|entry| Arc::clone(&entry.writer))
+    }
+
     fn find(&mut self, id: ReservationId, tenant: TenantId) -> Result<&mut ReservationEntry<S>> {
         self.entries.get_mut(&id).filter(|e| e.writer.caller.tenant == tenant).ok_or_else(|| {
             Error::new(

@@ -1,6 +1,7 @@
 //! The put behind some reservations. Its parts arrive one after the other, so progress on any of them counts for all.
 
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use kvkeep_core::{InstanceId, Instant, RequestId};
 
@@ -65,4 +66,13 @@ pub fn abandon_all(store: &BlockStore, instance: InstanceId, only: Option<Writer
         store.storage.slot_freed.notify_waiters();
     }
     count
+}
+
+/// Abandons the reservations of a writer that has made no progress for this long.
+pub fn abandon_if_stalled(store: &BlockStore, instance: InstanceId, id: WriterId, silence: Duration) {
+    let now = store.clock.monotonic();
+    let writer = store.reservations.lock().writer(instance, id);
+    if writer.is_some_and(|writer| now.since(writer.last_progress(now)) >= silence) {
+        abandon_all(store, instance, Some(id));
+    }
 }

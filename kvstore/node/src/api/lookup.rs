@@ -18,6 +18,7 @@ use kvkeep_wire::mapped_table::{self, Record, RecordPlace};
 
 use super::call_meter::{CallMeter, FoundKeys};
 use super::{Api, ApiCall, KeyBatch, check_keys, digests_from_proto, within};
+use crate::clients::grants::PendingLease;
 use crate::read::{FoundPrefix, FurtherBlocks};
 use crate::tasks::cut_short;
 use crate::telemetry::by_tier::ByTier;
@@ -58,6 +59,7 @@ struct WaitingLookup {
     query: v1::LookupQuery,
     lookup: Lookup,
     prefix: FoundPrefix,
+    lease: Option<PendingLease>,
 }
 
 impl Api {
@@ -101,9 +103,9 @@ impl Api {
             let looking = elsewhere.into_iter().map(|(at, waiting)| {
                 let call = &call;
                 async move {
-                    let WaitingLookup { query, lookup, mut prefix } = *waiting;
+                    let WaitingLookup { query, lookup, mut prefix, lease } = *waiting;
                     self.reads.finish_lookup(call.read(), &lookup, &mut prefix).await;
-                    (at, self.result(call, &query, &lookup, prefix))
+                    (at, self.result(call, &query, &lookup, prefix, lease))
                 }
             });
             for (at, result) in futures_util::future::join_all(looking).await {
@@ -157,15 +159,17 @@ impl Api {
             promote: query.promote,
             statuses: query.want_statuses,
         };
+        let lease = lookup.lease.map(|_| call.grants.begin_lease(call.caller, &lookup.request_id));
         let prefix = self.reads.lookup(call.read(), &lookup)?;
+        lease.iter().for_each(|lease| lease.note(prefix.found.lease.map(|(id, _)| id)));
         self.note_prompt(call, &lookup.request_id, handle, &lookup.digests);
         if let Some(cluster) = self.cluster.as_ref().filter(|_| call.is_node) {
             cluster.remote.moves.lent(&lookup, &prefix.found);
         }
         if prefix.must_wait() {
-            return Ok(Err(Box::new(WaitingLookup { query, lookup, prefix })));
+            return Ok(Err(Box::new(WaitingLookup { query, lookup, prefix, lease })));
         }
-        self.result(call, &query, &lookup, prefix).map(Ok)
+        self.result(call, &query, &lookup, prefix, lease).map(Ok)
     }
 
     /// Remembers a prompt for later hints and the engine's speed, and records the prompt for capacity planning. The node of the client
@@ -207,8 +211,11 @@ impl Api {
         query: &v1::LookupQuery,
         lookup: &Lookup,
         prefix: FoundPrefix,
+        lease: Option<PendingLease>,
     ) -> Result<v1::LookupResult> {
         let FoundPrefix { found, local_blocks, further, .. } = prefix;
+        let lease_id = found.lease.map(|(id, _)| id);
+        lease.iter().for_each(|lease| lease.note(lease_id));
         let blocks_with_reason = if call.context.label == REPORTED_LABEL {
             self.miss_of(lookup, &found).1 as u32
         } else {
@@ -216,8 +223,9 @@ impl Api {
             0
         };
         self.log_lookup(call, query, lookup, &found)?;
-        // Blocks from elsewhere are not in this node's memory yet, so the client then reads all parts with a get.
-        let mapped = match found.lease.filter(|_| query.map && further.is_empty()) {
+        // Blocks from elsewhere are not in this node's memory yet, so the client then reads all parts with a get. So it does if some
+        // blocks are not leased.
+        let mapped = match found.lease.filter(|_| query.map && further.is_empty() && !found.outcome.is_lease_limited) {
             None => None,
             Some((lease, _)) => {
                 let digests = &lookup.digests[..local_blocks];
@@ -233,6 +241,7 @@ impl Api {
                 Some(mapped_to_proto(parts))
             }
         };
+        lease.into_iter().for_each(|lease| lease.grant(lease_id));
         Ok(v1::LookupResult { mapped, ..lookup_to_proto(found, &further, blocks_with_reason) })
     }
 
@@ -349,8 +358,10 @@ impl Api {
         let KeyBatch { handle, current, digests } = self.batch(call, request.handle, &request.keys)?;
         let digests = if current { digests } else { Vec::new() };
         let request_id = call.context.request_id.clone();
+        let pending = call.grants.begin_lease(call.caller, &request_id);
         let (lease, statuses) =
             self.blocks.lease(call.caller, request_id, handle, &digests, ttl, &call.context.info)?;
+        pending.grant(lease.map(|(id, _)| id));
         failpoint::at("lease.taken");
         let blocks = statuses.iter().filter(|s| **s == PartStatus::Hit).count() as u32;
         Ok(v1::LeaseReply {
@@ -365,7 +376,10 @@ impl Api {
         self.config
             .limits
             .keys_within(request.lease_ids.len() + request.reservation_ids.len() + request.request_ids.len())?;
-        self.config.limits.keys_within(request.prompts.len())?;
+        self.config.limits.keys_within(request.prompts.len().max(request.abandoned_calls.len()))?;
+        for v1::AbandonedCall { connection_id, call } in request.abandoned_calls {
+            self.last_replies.abandon(connection_id, call);
+        }
         let requests: Vec<_> = request.request_ids.iter().map(|r| RequestId::new(r)).collect::<Result<_>>()?;
         let leases: Vec<_> = request.lease_ids.into_iter().map(LeaseId).collect();
         let mut released = self.end_leases(call, &leases, &requests);

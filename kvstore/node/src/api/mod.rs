@@ -137,7 +137,7 @@ pub(crate) struct Api {
     pub archive: Option<Arc<ArchiveTier>>,
     pub reads: Arc<ReadPath>,
     pub grants: Arc<Grants>,
-    pub last_replies: LastReplies,
+    pub last_replies: Arc<LastReplies>,
     /// The endpoints of the block protocol. Set when the listeners are bound.
     pub endpoints: OnceLock<Endpoints>,
     pub session_api: SessionApi,

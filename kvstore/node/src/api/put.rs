@@ -11,19 +11,37 @@ use kvkeep_store::failpoint;
 use kvkeep_store::put::{NewBlock, NewPart, PartAnswer, PutRequest};
 use kvkeep_store::reservations::ReservationId;
 use kvkeep_store::upload::Uploaded;
+use kvkeep_store::writer::Rivalry;
 use kvkeep_wire::convert;
 
 use super::call_meter::CallMeter;
 use super::{Api, ApiCall, finish, narrow};
+use crate::clients::grants::PutGrant;
 use crate::telemetry::traces::CallSpan;
+
+/// The calls that a put is made of.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum PutKind {
+    /// The client reserves, and commits with another call.
+    InSteps,
+    /// The server takes all steps within one call, and its reply has an answer for each part.
+    InOneCall,
+    /// The same for a call whose success means that all parts are stored.
+    Streamed,
+}
 
 impl Api {
     /// Answers for each part of a put whether its bytes are needed, and reserves memory for those that are.
-    pub async fn reserve(&self, call: &ApiCall, request: v1::ReserveRequest) -> Result<v1::ReserveReply> {
+    pub async fn reserve(
+        &self,
+        call: &ApiCall,
+        request: v1::ReserveRequest,
+        kind: PutKind,
+    ) -> Result<v1::ReserveReply> {
         let mut meter = CallMeter::start(&self.telemetry, call, "reserve");
         let parts: usize = request.blocks.iter().map(|p| p.parts.len().max(1)).sum();
         self.config.limits.keys_within(parts.max(request.value_layouts.len()))?;
-        let request = put_request(call, request)?;
+        let request = put_request(call, request, kind)?;
         meter.keys = parts;
         meter.bytes = request.blocks.iter().flat_map(|block| &block.parts).map(|part| u64::from(part.len)).sum();
         let can_drop = request.durability == Durability::Cached && !request.keep && !call.is_node;
@@ -36,6 +54,7 @@ impl Api {
         meter.waits.disk = reserved.as_ref().map_or(Duration::ZERO, |reserves| reserves.disk_wait);
         meter.waits.memory = meter.elapsed().saturating_sub(meter.waits.disk);
         let reserves = reserved?;
+        call.grants.add_put(PutGrant { caller: call.caller, writer: reserves.writer, lease: reserves.lease });
         if !call.is_node {
             self.telemetry.compute_times.report(namespace, call.context.compute_us_per_token);
         }
@@ -105,7 +124,7 @@ fn values_of(part: &v1::PutPart, layouts: &[ValueLayout]) -> Result<Option<Value
     Ok(Some(layout.clone()))
 }
 
-fn put_request(call: &ApiCall, request: v1::ReserveRequest) -> Result<PutRequest> {
+fn put_request(call: &ApiCall, request: v1::ReserveRequest, kind: PutKind) -> Result<PutRequest> {
     let layouts = request.value_layouts.iter().map(value_layout).collect::<Result<Vec<_>>>()?;
     let part = |part: &v1::PutPart| {
         let too_large = || {
@@ -139,6 +158,10 @@ fn put_request(call: &ApiCall, request: v1::ReserveRequest) -> Result<PutRequest
         durability: convert::durability_from_proto(request.durability)?,
         retained_by: RetainedBy::Caller,
         keep: convert::retention_from_proto(request.retention)? == convert::Retention::Keep,
+        rivalry: Rivalry {
+            writes_anyway: kind == PutKind::Streamed,
+            is_replaceable: kind == PutKind::InSteps && !request.irreplaceable,
+        },
         max_bytes: request.max_bytes,
         ttl: (request.ttl_ms != 0).then(|| Duration::from_millis(request.ttl_ms)),
     })

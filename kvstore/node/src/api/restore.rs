@@ -70,8 +70,10 @@ impl SessionApi {
         let wanted = WantedSession { layout: &namespace.layout, session: &session, lookup: &lookup };
         let is_late = self.reads.restore(call.read(), wanted).await? || !is_prepared;
         // A session can have a million blocks, so the lookup needs a thread that can block.
+        let lease = lookup.lease.map(|_| call.grants.begin_lease(caller, &lookup.request_id));
         let looking = tokio::task::spawn_blocking(move || {
             let found = blocks.lookup(caller, &info, &lookup)?;
+            lease.into_iter().for_each(|lease| lease.grant(found.lease.map(|(id, _)| id)));
             let missing = missing_runs(&blocks, &lookup.digests);
             if lookup.lease.is_none() {
                 // A restore counts as an access, even without a lease. As with a lease, the last block is first.

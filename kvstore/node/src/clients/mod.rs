@@ -4,7 +4,8 @@
 //! `regions` their memory. `read_budget`
 //! limits what gets hold of the DRAM tier, `memory` what calls need beside it, and `admission` refuses work while the node is overloaded. `audit`
 //! logs what operators do, `reload` reads changed tokens and certificates again, and `idle` notices when all clients have left.
-//! `grants` and `last_replies` end what a call has taken if its reply does not reach the client.
+//! `grants` and `last_replies` end what a call has taken if its reply does not reach the client, and `unfinished_puts` what the
+//! puts of a dead process have left.
 
 pub(crate) mod admission;
 pub(crate) mod audit;
@@ -20,6 +21,7 @@ pub(crate) mod read_budget;
 pub(crate) mod regions;
 pub(crate) mod reload;
 pub(crate) mod shares;
+pub(crate) mod unfinished_puts;
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;

@@ -29,6 +29,9 @@ const PING_EVERY: Duration = Duration::from_millis(500);
 /// Time between two pings while the node stalls, and between two checks whether it still does.
 const STALL_POLL: Duration = Duration::from_millis(20);
 
+/// Longest wait for a reply that is only needed to end its leases.
+const MAX_LATE_REPLY: Duration = Duration::from_secs(30);
+
 /// Idle connections to one node, with the tenant for which they make calls.
 pub(super) type IdleCalls = pool::IdlePool<CallConnection>;
 
@@ -43,6 +46,14 @@ pub(super) fn max_connections() -> usize {
 /// Returns how many connections to one node each tenant may use while this many tenants read from it.
 pub(super) fn connections_per_tenant(tenants: usize) -> usize {
     (max_connections() / tenants.max(1)).max(MIN_CONNECTIONS)
+}
+
+/// Waits for the reply to a lookup on a node that has stalled, and ends the leases that nobody is going to use.
+async fn release_late_leases(mut connection: CallConnection, call: u64) {
+    connection.frames.timeout = Some(MAX_LATE_REPLY);
+    let Ok(Message::LookupReply(reply)) = connection.answer(call).await else { return };
+    let lease_ids = reply.results.iter().filter_map(|result| Some(result.lease?.lease_id)).collect();
+    let _ = connection.call(Message::Release(v1::ReleaseRequest { lease_ids, ..Default::default() })).await;
 }
 
 impl RemoteNode {
@@ -134,9 +145,19 @@ impl RemoteNode {
                 None => self.connect(cluster, tenant, patience).await?,
             };
             connection.timeout = self.silence_limit(cluster, patience);
-            match connection.call(message.clone()).await {
+            let begun = connection.begin(message.clone(), None, connection.timeout).await;
+            let number = begun.as_ref().ok().copied();
+            let answer = match begun {
+                Ok(number) => connection.answer(number).await,
+                Err(error) => Err(error),
+            };
+            match answer {
                 Err(lost @ CallError::Lost(_)) => {
-                    if self.stalls_after(&lost) || !was_idle {
+                    let is_silent = self.stalls_after(&lost);
+                    if let (true, Message::Lookup(_), Some(number)) = (is_silent, &message, number) {
+                        crate::tasks::spawn(release_late_leases(connection, number));
+                    }
+                    if is_silent || !was_idle {
                         return Err(failed(&address(), lost));
                     }
                 }

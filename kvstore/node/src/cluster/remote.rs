@@ -58,6 +58,11 @@ impl RemoteBlocks {
         self.leases.get(caller.instance, id)
     }
 
+    /// Whether a request of a client has a lease on other nodes.
+    pub(crate) fn has_lease(&self, caller: Caller, request: &RequestId) -> bool {
+        self.leases.of_request(caller.instance, request).is_some()
+    }
+
     /// Whether a get under this lease, or for this request, passes the blocks of other nodes on without keeping a copy.
     pub(crate) fn relays(&self, caller: Caller, lease: Option<LeaseId>, request: &RequestId) -> bool {
         let id = lease.or_else(|| self.leases.of_request(caller.instance, request));

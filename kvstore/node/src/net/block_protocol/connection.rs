@@ -25,6 +25,7 @@ use super::peer::{Peer, RunningCall, last_frame};
 use super::whole_put::WholePut;
 use super::{FRAME_TIMEOUT, MAX_FRAME, MAX_HELLO_BYTES, MAX_HELLOS, get_into, locate, payload, put_from};
 use crate::api::lookup::{MAX_INLINE_KEYS, block_count, mapped_to_proto};
+use crate::api::put::PutKind;
 use crate::api::roles::role_of;
 use crate::api::{Api, ApiCall, digests_from_proto};
 use crate::clients::connection::{ClientHello, Connection, Via};
@@ -149,7 +150,9 @@ impl ConnectionReader {
                 return Err(violation("too many hellos"));
             }
             let api = &self.peer.api;
-            let answer = api.hello(&self.peer.connection, &hello).await.map(Message::HelloReply);
+            let answer = api.hello(&self.peer.connection, &hello).await;
+            let connection_id = self.peer.last_reply.connection_id;
+            let answer = answer.map(|reply| Message::HelloReply(v1::HelloReply { connection_id, ..reply }));
             let refused = answer.is_err();
             self.peer.answer(call, answer).await;
             return if refused { Err(violation("a hello that was refused")) } else { Ok(()) };
@@ -167,6 +170,10 @@ impl ConnectionReader {
                 self.peer.answer(call, Err(error)).await;
             }
             return Ok(());
+        }
+        // A client opens the files of a reply before it can use that reply.
+        if !matches!(message, Message::Cancel(_) | Message::OpenFile(_)) {
+            self.peer.last_reply.confirm();
         }
         let answer = match message {
             Message::Write(write) => {
@@ -206,7 +213,7 @@ impl ConnectionReader {
     ) -> io::Result<Result<Option<Message>>> {
         let Self { peer, frames, .. } = self;
         let call = peer.api.call(hello, request.reserve.as_mut().and_then(|reserve| reserve.ctx.take()));
-        let opened = call.and_then(|call| Ok((peer.start(number, call.context.request_id.clone())?, call)));
+        let opened = call.and_then(|call| Ok((peer.start_call(number, &call)?, call)));
         let written = match opened {
             Ok((running, call)) => {
                 let put = WholePut::write(&peer.api, call, request, frames, payload).await?;
@@ -225,7 +232,7 @@ impl ConnectionReader {
         let api = self.peer.api.clone();
         let may_map = self.peer.connection.via.may_map(&api.config.auth);
         let open = |ctx: &mut Option<CallContext>| api.call(hello, ctx.take());
-        let start = |call: &ApiCall| self.peer.start(number, call.context.request_id.clone());
+        let start = |call: &ApiCall| self.peer.start_call(number, call);
         // Short requests are served here, because a task would take longer than they do.
         match message {
             Message::Heartbeat(beat) => Ok(Some(Message::Heartbeat(beat))),
@@ -241,7 +248,9 @@ impl ConnectionReader {
             Message::Lease(mut m) => {
                 let call = open(&mut m.ctx)?;
                 if api.cluster.is_none() {
-                    return Ok(Some(Message::LeaseReply(api.lease(&call, m).await?)));
+                    let reply = Message::LeaseReply(api.lease(&call, m).await?);
+                    self.peer.grant(number, reply, None, call.grants).await;
+                    return Ok(None);
                 }
                 // The lease can be on another node.
                 let running = start(&call)?;
@@ -296,7 +305,10 @@ impl ConnectionReader {
                 // A lookup can wait for another node.
                 let is_local = api.cluster.is_none() || hello.is_node;
                 if is_local && m.queries.iter().map(block_count).sum::<usize>() <= MAX_INLINE_KEYS {
-                    return Ok(Some(Message::LookupReply(api.lookup(call, m.queries, may_map).await?)));
+                    let grants = Arc::clone(&call.grants);
+                    let reply = Message::LookupReply(api.lookup(call, m.queries, may_map).await?);
+                    self.peer.grant(number, reply, None, grants).await;
+                    return Ok(None);
                 }
                 let running = start(&call)?;
                 let lookup = async move { api.lookup(call, m.queries, may_map).await.map(Message::LookupReply) };
@@ -305,7 +317,8 @@ impl ConnectionReader {
             Message::Reserve(mut m) => {
                 let call = open(&mut m.ctx)?;
                 let running = start(&call)?;
-                self.spawn_call(running, async move { api.reserve(&call, m).await.map(Message::ReserveReply) }).await
+                let reserving = async move { api.reserve(&call, m, PutKind::InSteps).await.map(Message::ReserveReply) };
+                self.spawn_call(running, reserving).await
             }
             Message::Commit(mut m) => {
                 let call = open(&mut m.ctx)?;
@@ -433,12 +446,15 @@ impl ConnectionReader {
 
 async fn end_call(peer: &Peer, running: RunningCall, answer: Result<ReplyWithLoan>) {
     let number = running.call;
+    let grants = running.grants.clone();
     // The call must end before the client has the reply, because the client can then use its number again.
     drop(running);
-    match answer {
-        // If this fails, the connection is lost, and closing the descriptor ends the loan.
-        Ok((reply, Some(loan))) => drop(peer.send(&last_frame(number, Ok(reply)), &[], Some(loan.as_fd())).await),
-        answer => peer.answer(number, answer.map(|(reply, _)| reply)).await,
+    match (answer, grants) {
+        (Ok((reply, loan)), Some(grants)) => peer.grant(number, reply, loan, grants).await,
+        (answer, grants) => {
+            drop(grants);
+            peer.answer(number, answer.map(|(reply, _)| reply)).await;
+        }
     }
 }
 

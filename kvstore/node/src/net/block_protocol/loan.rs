@@ -15,6 +15,7 @@ use tokio::io::AsyncReadExt as _;
 use tokio::net::UnixStream;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
+use crate::api::put::PutKind;
 use crate::api::{Api, ApiCall};
 use crate::clients::connection::{ClientHello, Via, is_own_user};
 
@@ -78,7 +79,7 @@ pub async fn reserve(
     request: v1::ReserveRequest,
     files: Option<Vec<u64>>,
 ) -> Result<ReplyWithLoan> {
-    let reserve = api.reserve(call, request).await?;
+    let reserve = api.reserve(call, request, PutKind::InSteps).await?;
     let files = files.unwrap_or_else(|| files_of(&api.blocks, call.caller.tenant));
     let mut ids = Vec::new();
     let mut items = Vec::new();

@@ -2,8 +2,9 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::os::fd::BorrowedFd;
+use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::BytesMut;
 use kvkeep_core::{Error, ErrorKind, RequestId, Result};
@@ -14,8 +15,11 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use super::{HEARTBEAT_EVERY, MAX_FRAME, SEND_TIMEOUT};
-use crate::api::Api;
+use crate::api::{Api, ApiCall};
 use crate::clients::connection::Connection;
+use crate::clients::grants::CallGrants;
+use crate::clients::last_replies::OpenLastReply;
+use crate::clients::unfinished_puts::UnfinishedPuts;
 
 /// The connection of some calls.
 pub struct Peer {
@@ -25,6 +29,9 @@ pub struct Peer {
     pub connection: Arc<Connection>,
     /// Cancelled when the connection is lost or has violated the protocol. The calls then stop copying.
     pub gone: CancellationToken,
+    /// The last reply that has granted leases or reservations.
+    pub last_reply: OpenLastReply,
+    puts: UnfinishedPuts,
     out: tokio::sync::Mutex<Out>,
     calls: Mutex<HashMap<u64, RunningRequest>>,
     /// Notified when a call starts.
@@ -49,6 +56,8 @@ pub struct RunningCall {
     pub call: u64,
     /// Cancelled when the client cancels the call or is lost.
     pub stop: CancellationToken,
+    /// Set for the requests that have a context.
+    pub grants: Option<Arc<CallGrants>>,
 }
 
 impl Drop for RunningCall {
@@ -62,6 +71,8 @@ impl Peer {
     pub fn new(api: Arc<Api>, connection: Arc<Connection>, half: WriteHalf) -> Arc<Self> {
         let max_calls = api.config.limits.max_calls_per_connection as usize;
         Arc::new(Self {
+            last_reply: api.last_replies.open(rand::random::<u64>().max(1)),
+            puts: UnfinishedPuts::new(&api.blocks, Duration::from_millis(api.config.limits.instance_grace_ms.into())),
             api,
             connection,
             gone: CancellationToken::new(),
@@ -91,7 +102,14 @@ impl Peer {
         calls.insert(call, RunningRequest { request, stop: stop.clone() });
         drop(calls);
         self.busy.notify_one();
-        Ok(RunningCall { peer: Arc::clone(self), call, stop })
+        Ok(RunningCall { peer: Arc::clone(self), call, stop, grants: None })
+    }
+
+    /// The same for a call with a context.
+    pub fn start_call(self: &Arc<Self>, number: u64, call: &ApiCall) -> Result<RunningCall> {
+        let mut running = self.start(number, call.context.request_id.clone())?;
+        running.grants = Some(Arc::clone(&call.grants));
+        Ok(running)
     }
 
     /// Cancels a call by its number, or all calls of a request if the number is 0.
@@ -171,6 +189,19 @@ impl Peer {
     pub async fn answer(&self, call: u64, answer: Result<Message>) {
         // If this fails, the connection is lost, and `gone` is cancelled.
         let _ = self.send(&last_frame(call, answer), &[], None).await;
+    }
+
+    /// Sends a reply that can grant leases, reservations and a loan. They end if the client cannot receive it.
+    pub async fn grant(&self, call: u64, reply: Message, loan: Option<OwnedFd>, grants: Arc<CallGrants>) {
+        let has_grants = !grants.is_empty();
+        self.puts.add(grants.puts());
+        if has_grants && (self.gone.is_cancelled() || !self.last_reply.remember(call, grants)) {
+            return;
+        }
+        let sent = self.send(&last_frame(call, Ok(reply)), &[], loan.as_ref().map(|loan| loan.as_fd())).await;
+        if has_grants && sent.is_err() {
+            self.last_reply.abandon(call);
+        }
     }
 
     /// Sends heartbeats while calls are running. Ends with the connection.

@@ -17,7 +17,7 @@ use kvkeep_tiers::client_memory::CancelFlag;
 use tokio_util::sync::CancellationToken;
 
 use super::scatter::{Copied, Scatter, cancel_flag, side_by_side};
-use crate::api::put::commit_to_proto;
+use crate::api::put::{PutKind, commit_to_proto};
 use crate::api::{Api, ApiCall};
 use crate::clients::connection::ClientHello;
 use crate::config::machine::cores;
@@ -69,7 +69,7 @@ impl PutFrom {
     /// Serves the call.
     pub async fn run(self, stop: CancellationToken) -> Result<v1::PutFromReply> {
         let Self { api, call, request, from, mut sums, cancel_flag } = self;
-        let reserve = api.reserve(&call, request).await?;
+        let reserve = api.reserve(&call, request, PutKind::InOneCall).await?;
         failpoint::at("put_from.reserved");
         let reserved = reserve.answers.iter().zip(from).enumerate();
         let parts = reserved.filter_map(|(index, (answer, scatter))| match &answer.answer {
@@ -99,6 +99,7 @@ impl PutFrom {
             None => committed.next(),
         });
         let results = results.collect();
+        call.grants.end_reservations();
         failpoint::at("put_from.committed");
         Ok(v1::PutFromReply { reserve: Some(reserve), commit: Some(v1::CommitReply { results }) })
     }

@@ -27,6 +27,7 @@ use kvkeep_wire::reader::FrameReader;
 use tokio::time::Instant;
 
 use super::payload::land;
+use crate::api::put::PutKind;
 use crate::api::{Api, ApiCall};
 
 /// Longest time in which the bytes of a put stay unread. After it, they are read into a buffer: a client that cannot send for
@@ -64,16 +65,13 @@ impl WholePut {
         }
         // A put that needs memory which is not free would block the connection. The client then puts in three steps.
         let at_once = ApiCall { deadline: Instant::now(), ..call.clone() };
-        let mut reserving = pin!(api.reserve(&at_once, request));
+        let mut reserving = pin!(api.reserve(&at_once, request, PutKind::InOneCall));
         let reserved = match tokio::time::timeout(MAX_UNREAD, &mut reserving).await {
             Ok(reserved) => reserved,
             Err(_) => {
                 // The reserve goes on during the read: it can hold a part for which other clients wait.
                 let (reserved, read) = tokio::join!(reserving, frames.read_ahead(payload));
-                if let Err(error) = read {
-                    reserved.iter().for_each(|reserve| abandon(api, &call, reserve));
-                    return Err(error);
-                }
+                read?;
                 reserved
             }
         };
@@ -82,13 +80,8 @@ impl WholePut {
             Err(error) => return frames.skip(payload).await.map(|()| Err(error)),
         };
         let reading = Self::read(api, &call, &reserve, &lengths, frames);
-        match api.clients.admission.receiving(call.caller.tenant, reading).await {
-            Ok(commit) => Ok(Ok(Self { api: api.clone(), call, reserve, commit })),
-            Err(error) => {
-                abandon(api, &call, &reserve);
-                Err(error)
-            }
-        }
+        let commit = api.clients.admission.receiving(call.caller.tenant, reading).await?;
+        Ok(Ok(Self { api: api.clone(), call, reserve, commit }))
     }
 
     /// Reads the parts into their slots, and then the checksums. Returns the request for the commit.
@@ -131,13 +124,9 @@ impl WholePut {
     pub async fn commit(self) -> Result<Message> {
         let Self { api, call, reserve, commit } = self;
         let commit = if commit.parts.is_empty() { None } else { Some(api.commit(&call, commit).await?) };
+        call.grants.end_reservations();
         Ok(Message::PutFromReply(v1::PutFromReply { reserve: Some(reserve), commit }))
     }
-}
-
-/// Ends the reservations of a put whose connection has failed. The client puts these parts again over another connection.
-fn abandon(api: &Api, call: &ApiCall, reserve: &v1::ReserveReply) {
-    api.blocks.abandon(call.caller, reserve.answers.iter().filter_map(reservation).map(|(id, _)| id));
 }
 
 /// The reservation of an answer, and whether it needs bytes.

@@ -46,6 +46,8 @@ pub type RestoreReplies = Pin<Box<dyn Stream<Item = Result<v1::RestoreProgress, 
 /// Restores a session. The restore stops if the client disconnects.
 pub fn restore(api: Arc<Api>, call: ApiCall, request: v1::RestoreSessionRequest) -> RestoreReplies {
     let (replies, receiver) = mpsc::channel(PROGRESS_AHEAD);
+    let mut grants = Some(Arc::clone(&call.grants));
+    let reported = (request.report_id != 0).then(|| api.last_replies.open(request.report_id));
     crate::tasks::spawn(async move {
         let _meter = CallMeter::start(&api.telemetry, &call, "restore_session");
         tokio::select! {
@@ -53,7 +55,17 @@ pub fn restore(api: Arc<Api>, call: ApiCall, request: v1::RestoreSessionRequest)
             () = replies.closed() => {}
         }
     });
-    ReceiverStream::new(receiver).map(|reply| reply.map_err(|e| convert::status_from_error(&e))).boxed()
+    let confirm = move |reply: &Result<v1::RestoreProgress, Error>| {
+        let Some(grants) = grants.take_if(|_| reply.as_ref().is_ok_and(|progress| progress.done)) else { return };
+        match &reported {
+            Some(last) if !grants.is_empty() => _ = last.remember(0, grants),
+            _ => grants.confirm(),
+        }
+    };
+    ReceiverStream::new(receiver)
+        .inspect(confirm)
+        .map(|reply| reply.map_err(|e| convert::status_from_error(&e)))
+        .boxed()
 }
 
 /// Serves a get. It ends early if the client disconnects.

@@ -154,6 +154,8 @@ pub(crate) struct Greeting {
     max_envelope_bytes: usize,
     /// 0: the server is not a node of a cluster, or does not say so.
     pub(crate) cluster_id: u64,
+    /// 0: the server does not take reports of abandoned calls.
+    pub(crate) connection_id: u64,
     /// Memory that one reserve can get, in bytes.
     pub(crate) max_reserve_bytes: u64,
 }
@@ -236,6 +238,7 @@ impl Greeting {
             max_prompt_keys: or(l.max_prompt_keys, or(l.max_batch_keys, 256)) as usize,
             max_envelope_bytes: or(l.max_envelope_bytes, 64 << 10) as usize,
             cluster_id: reply.cluster_id,
+            connection_id: reply.connection_id,
             max_reserve_bytes: l.max_reserve_bytes,
         })
     }

@@ -10,6 +10,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use kvkeep_core::InstanceId;
+use kvkeep_proto::v1;
 use kvkeep_proto::v1::Envelope;
 use kvkeep_proto::v1::envelope::Message;
 use kvkeep_wire::calls::{CallConnection, CallError};
@@ -21,6 +22,7 @@ use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use tokio::net::TcpStream;
 use tokio_rustls::rustls;
 
+use super::leftovers::{Leftovers, PendingRelease};
 use super::movable::MovableSocket;
 use super::tcp_options::TcpOptions;
 use crate::config::ClientConfig;
@@ -66,6 +68,21 @@ pub(crate) struct Conn {
     pub(super) socket: Option<MovableSocket>,
     /// Bytes of payload in its current turn.
     turn_bytes: usize,
+    /// Set if the connection belongs to a pool.
+    pub(super) leftovers: Option<Arc<Leftovers>>,
+    /// Reports the call that can get leases or reservations, if the connection is closed before it is given back.
+    pub(super) abandonment: Option<PendingRelease>,
+    /// The releases that were sent since the last answer. The server stops reading once it cannot reply.
+    posted: Vec<PendingRelease>,
+}
+
+/// Whether the reply to a request can have leases or reservations.
+fn may_grant(request: &Message) -> bool {
+    match request {
+        Message::Lookup(lookup) => lookup.queries.iter().any(|query| query.lease.is_some()),
+        Message::Lease(lease) => lease.lease_id == 0,
+        request => matches!(request, Message::Reserve(_) | Message::ReserveOnLoan(_) | Message::PutFrom(_)),
+    }
 }
 
 /// Converts an I/O error of a call that the server may have received.
@@ -109,8 +126,18 @@ impl Conn {
         frames.peer = peer;
         let calls = CallConnection::new(frames, write, liveness_timeout);
         let hello = Arc::new(Greeting::unknown());
-        let mut conn =
-            Self { calls, instance: config.instance, client: Weak::new(), hello, server, socket, turn_bytes: 0 };
+        let mut conn = Self {
+            calls,
+            instance: config.instance,
+            client: Weak::new(),
+            hello,
+            server,
+            socket,
+            turn_bytes: 0,
+            leftovers: None,
+            abandonment: None,
+            posted: Vec::new(),
+        };
         let request = connection::hello_request(config);
         match conn.call("hello", Message::Hello(request)).await.map_err(Error::in_hello)? {
             Message::HelloReply(reply) => conn.hello = Arc::new(Greeting::from_proto(reply)?),
@@ -165,10 +192,40 @@ impl Conn {
         self.calls.next_call()
     }
 
+    /// The same for a call whose reply can have leases or reservations.
+    pub(crate) fn next_granting_call(&mut self) -> u64 {
+        let call = self.next_call();
+        let connection_id = self.hello.connection_id;
+        let request = v1::ReleaseRequest {
+            abandoned_calls: vec![v1::AbandonedCall { connection_id, call }],
+            ..Default::default()
+        };
+        let leftovers = self.leftovers.clone().filter(|_| connection_id != 0);
+        if let Some(earlier) = self.abandonment.replace(PendingRelease { leftovers, request }) {
+            earlier.settle();
+        }
+        call
+    }
+
+    /// Sends a release without waiting for its answer, which the next call skips.
+    pub(crate) async fn post(&mut self, request: v1::ReleaseRequest, pending: PendingRelease) -> Result<()> {
+        self.posted.push(pending);
+        self.begin("release", Message::Release(request), None).await.map(drop)
+    }
+
+    /// The server has answered a call, so it has served the earlier ones.
+    fn answered<T>(&mut self, method: &'static str, answer: std::result::Result<T, CallError>) -> Result<T> {
+        if answer.is_ok() {
+            self.posted.drain(..).for_each(PendingRelease::settle);
+        }
+        answer.map_err(|e| failed(method, e))
+    }
+
     /// Returns the next frame of a call and the length of its payload. The caller must read the payload before anything
     /// else.
     pub(crate) async fn next(&mut self, method: &'static str, call: u64) -> Result<(Envelope, usize)> {
-        self.calls.next(call).await.map_err(|e| failed(method, e))
+        let frame = self.calls.next(call).await;
+        self.answered(method, frame)
     }
 
     /// Sends a call of one frame. Returns its number. Only registrations have a descriptor.
@@ -187,12 +244,15 @@ impl Conn {
 
     /// Makes a call with one answer.
     pub(crate) async fn call(&mut self, method: &'static str, message: Message) -> Result<Message> {
-        self.calls.call(message).await.map_err(|e| failed(method, e))
+        let call = if may_grant(&message) { self.next_granting_call() } else { self.next_call() };
+        self.send(method, &Envelope { call, end: true, message: Some(message), ..Default::default() }, &[]).await?;
+        self.answer(method, call).await
     }
 
     /// Reads the only answer of a call.
     pub(crate) async fn answer(&mut self, method: &'static str, call: u64) -> Result<Message> {
-        self.calls.answer(call).await.map_err(|e| failed(method, e))
+        let answer = self.calls.answer(call).await;
+        self.answered(method, answer)
     }
 
     /// Returns the reader of payloads.

@@ -13,12 +13,14 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use futures_util::future::BoxFuture;
+use kvkeep_proto::v1;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::breaker::{Breaker, BreakerState};
 use super::conn::{Address, Conn};
 use super::faults::Fault;
+use super::leftovers::{Leftovers, PendingRelease};
 use super::movable::MovableSocket;
 use super::tcp_options::TcpOptions;
 use super::threads::TcpThreads;
@@ -47,6 +49,8 @@ pub(crate) struct Pool {
     threads: TcpThreads,
     /// See [`Conn::client`].
     alive: Arc<()>,
+    /// Those of the server that has accepted the last connection.
+    leftovers: Mutex<Option<Arc<Leftovers>>>,
     pub(crate) options: TcpOptions,
     pub(crate) breaker: Breaker,
     /// A simulated failure. Another thread can set it, see `engine::lifecycle`.
@@ -71,6 +75,7 @@ impl Pool {
             places: Semaphore::new(for_transfers(options.connections)),
             threads: TcpThreads::new(options.threads),
             alive: Arc::default(),
+            leftovers: Mutex::default(),
             options,
             breaker: Breaker::default(),
             fault: std::sync::Mutex::default(),
@@ -101,7 +106,23 @@ impl Pool {
         let mut conn = Conn::dial(&address, config).await?;
         conn.client = Arc::downgrade(&self.alive);
         let hello = Arc::clone(&conn.hello);
+        let mut known = self.leftovers.lock();
+        known.take_if(|known| known.address != address || known.server_epoch != hello.server_epoch);
+        let new = || Leftovers::new(address, hello.server_epoch, config, Arc::downgrade(&self.alive));
+        conn.leftovers = Some(Arc::clone(known.get_or_insert_with(new)));
         Ok((PooledConnection { pool: self, conn: Some(conn), change, _permit: permit }, Some(hello)))
+    }
+
+    /// Call this before a release is sent. Its statistics are not repeated.
+    pub(crate) fn pending(&self, release: &v1::ReleaseRequest) -> PendingRelease {
+        let request = v1::ReleaseRequest {
+            lease_ids: release.lease_ids.clone(),
+            reservation_ids: release.reservation_ids.clone(),
+            request_ids: release.request_ids.clone(),
+            abandoned_calls: release.abandoned_calls.clone(),
+            ..Default::default()
+        };
+        PendingRelease { leftovers: self.leftovers.lock().clone(), request }
     }
 
     /// Waits until a stripe may occupy a connection.
@@ -191,6 +212,9 @@ impl PooledConnection<'_> {
 
     /// Gives the connection back after the last answer of a call. A connection to an old address is closed.
     pub(crate) fn give_back(mut self) {
+        if let Some(abandonment) = self.conn().abandonment.take() {
+            abandonment.settle();
+        }
         // Keep this lock during the comparison: a change of the address empties the pool afterwards.
         let mut idle = self.pool.idle.lock();
         if self.pool.address.read().1 == self.change

@@ -103,7 +103,7 @@ impl Engine {
         Ok(self.run(call, async move |ns, call| ns.touch(&keys, &call).await)?.unwrap_or_default())
     }
 
-    /// Ends leases in the background, by id or by the request that took them. If the server is unreachable or more than
+    /// Ends leases in the background, by id or by the request that took them. If the server stays unreachable or more than
     /// 65,536 releases are waiting, the leases end by themselves.
     ///
     /// # Errors

@@ -224,7 +224,7 @@ impl Io {
         Ok(answer)
     }
 
-    /// Ends leases with one call. If the server is unreachable, they end by themselves.
+    /// Ends leases with one call. If that fails, it is repeated in the background.
     pub(super) async fn release(&self, releases: Vec<Release>) {
         let mut request = v1::ReleaseRequest::default();
         for release in releases {
@@ -247,6 +247,9 @@ impl Io {
             };
             ns.client.shared.call(&call, with_context).await
         };
-        let _ = self.run(&Call::default(), until, method).await; // no caller waits for the result
+        let pending = self.client.shared.pool.pending(&request);
+        if let Ok(Ok(_)) = self.run(&Call::default(), until, method).await {
+            pending.settle();
+        }
     }
 }

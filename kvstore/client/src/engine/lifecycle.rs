@@ -6,9 +6,10 @@
 //! locked for ever. Two threads must therefore never wait for such a lock: only the I/O thread uses the async client,
 //! and only it wakes tasks.
 
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::mpsc::sync_channel;
 use std::sync::{Arc, Mutex, Once, Weak};
+use std::task::Poll;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -134,19 +135,43 @@ impl Lifecycle {
     }
 
     /// Runs a future on the I/O thread and waits for its result, at most `within`. Returns `None` if there is none.
+    ///
+    /// The future makes no further step after that, because a result that nobody takes could contain a lease. This matters when the whole
+    /// process was paused, since the reply and the end of the wait then arrive together.
     pub(super) fn ask<T, F>(&self, within: Duration, work: impl FnOnce(Arc<Io>) -> F + Send + 'static) -> Option<T>
     where
         T: Send + 'static,
         F: Future<Output = T> + Send + 'static,
     {
+        const WAITING: u8 = 0;
+        const IN_STEP: u8 = 1;
+        const GIVEN_UP: u8 = 2;
+        /// Longest wait for the step that is running when the time is over.
+        const MAX_STEP: Duration = Duration::from_millis(100);
         let (sender, answer) = sync_channel(1);
+        let state = Arc::new(AtomicU8::new(WAITING));
+        let shared = Arc::clone(&state);
         let job = move |io: &Arc<Io>| {
-            let io = Arc::clone(io);
-            tokio::spawn(async move { sender.send(work(io).await) });
+            let mut work = Box::pin(work(Arc::clone(io)));
+            let change = move |from, to| shared.compare_exchange(from, to, Ordering::AcqRel, Ordering::Acquire).is_ok();
+            tokio::spawn(std::future::poll_fn(move |cx| {
+                if !change(WAITING, IN_STEP) {
+                    return Poll::Ready(());
+                }
+                match work.as_mut().poll(cx) {
+                    Poll::Ready(result) => drop(sender.send(result)),
+                    Poll::Pending if change(IN_STEP, WAITING) => return Poll::Pending,
+                    Poll::Pending => {}
+                }
+                Poll::Ready(())
+            }));
         };
         // If the thread does not run, the job and its sender are dropped, which ends the wait at once.
         self.post(Box::new(job));
-        answer.recv_timeout(within).ok()
+        answer.recv_timeout(within).ok().or_else(|| match state.swap(GIVEN_UP, Ordering::AcqRel) {
+            IN_STEP => answer.recv_timeout(MAX_STEP).ok(),
+            _ => None,
+        })
     }
 
     /// Ends leases in the background. Returns `false` if too many releases are waiting.

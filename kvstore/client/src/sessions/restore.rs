@@ -8,6 +8,7 @@ use kvkeep_core::{MissReason, Tier};
 use kvkeep_proto::v1;
 use kvkeep_wire::sessions::revision_from_proto;
 
+use crate::block_protocol::leftovers::PendingRelease;
 use crate::call::Call;
 use crate::connection::sessions;
 use crate::convert;
@@ -99,6 +100,8 @@ pub struct Restoring {
     reported: Progress,
     last: Option<Restored>,
     revision: Option<SessionRevision>,
+    /// Ends the lease if the result does not arrive.
+    abandonment: Option<PendingRelease>,
 }
 
 impl Sessions {
@@ -106,17 +109,22 @@ impl Sessions {
     pub async fn restore(&self, id: &str, restore: &Restore, call: &Call) -> Result<Restoring> {
         let shared = &self.ns.client.shared;
         let until = tokio::time::Instant::now() + shared.within(call);
+        let report_id = restore.lease.map_or(0, |_| rand::random());
+        let abandoned_calls = vec![v1::AbandonedCall { connection_id: report_id, call: 0 }];
+        let report = v1::ReleaseRequest { abandoned_calls, ..Default::default() };
+        let abandonment = restore.lease.map(|_| shared.pool.pending(&report));
         let open = |channel, left: Duration| {
             let request = v1::RestoreSessionRequest {
                 ctx: Some(call.to_proto(left.saturating_sub(MAX_MARGIN.min(left / 4)))),
                 name: self.name(id),
                 tier: convert::tier_to_proto(restore.tier),
                 lease: restore.lease.map(|ttl| v1::LeaseOptions { ttl_ms: convert::millis_to_proto(ttl) }),
+                report_id,
             };
             async move { sessions(channel).restore(request).await }
         };
         let messages = shared.grpc(METHOD, Safety::Repeatable, call, open).await?;
-        Ok(Restoring { messages, until, reported: Progress::default(), last: None, revision: None })
+        Ok(Restoring { messages, until, reported: Progress::default(), last: None, revision: None, abandonment })
     }
 }
 
@@ -130,6 +138,7 @@ impl Restoring {
             // Without the server's result, no block is known to be usable.
             let late = v1::RestoreProgress { weights_current: true, late: true, ..Default::default() };
             self.last = Some(restored(self.reported, late));
+            self.abandonment = None;
             return Ok(None);
         };
         let next = next.map_err(|s| Error::from_status(METHOD, s))?;
@@ -145,6 +154,7 @@ impl Restoring {
         if message.done {
             self.revision = revision_from_proto(&message.revision)?;
             self.last = Some(restored(progress, message));
+            self.abandonment.take().into_iter().for_each(PendingRelease::settle);
             // Read the end of the stream too. Otherwise the client resets it.
             let _ = tokio::time::timeout_at(self.until, self.messages.message()).await;
             return Ok(None);

@@ -27,6 +27,7 @@ use kvkeep_core::ids::LeaseId;
 use kvkeep_proto::v1;
 
 use self::progress::{PutCall, PutProgress};
+use self::reserve::ReleasedAtEnd;
 use crate::call::Call;
 use crate::error::Result;
 use crate::get::check_buffer_count;
@@ -93,17 +94,17 @@ impl Namespace {
         call: &Call,
     ) -> Result<Vec<PartOutcome>> {
         let shared = &self.client.shared;
-        let mut state = PutCall { namespace: self, put, call, tries: shared.begin(call), leases: Vec::new() };
+        let held = ReleasedAtEnd(&self.client, v1::ReleaseRequest::default());
+        let mut state = PutCall { namespace: self, put, call, tries: shared.begin(call), held };
         let mut progress = PutProgress::of(put);
         while !progress.is_done() {
             let asked = progress.next_step(put, &shared.hello());
             let step = self.store_prefix(&mut state, asked).await;
             progress.record_step(step, &mut state.tries).await?;
         }
-        if !state.leases.is_empty() {
-            self.client
-                .post(v1::ReleaseRequest { lease_ids: state.leases, ..Default::default() }, &state.tries.rest(call))
-                .await;
+        let held = std::mem::take(&mut state.held.1);
+        if held != v1::ReleaseRequest::default() {
+            self.client.post(held, &state.tries.rest(call)).await;
         }
         Ok(progress.outcomes)
     }

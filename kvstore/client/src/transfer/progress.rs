@@ -7,7 +7,9 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use super::reserve::{blocks_of_call, is_throttled};
+use kvkeep_core::Durability;
+
+use super::reserve::{ReleasedAtEnd, blocks_of_call, has_expired, is_throttled};
 use crate::call::Call;
 use crate::connection::Greeting;
 use crate::convert::Retention;
@@ -15,6 +17,10 @@ use crate::error::{Error, Result};
 use crate::namespace::Namespace;
 use crate::put::{PartOutcome, Put, PutData};
 use crate::transport::{Safety, Tries};
+
+/// A reservation ends early if this client has stalled, and an upgrade fails if its part is evicted. A put that must keep its blocks
+/// then reserves again, at most this often.
+const MAX_RENEWALS: u32 = 4;
 
 /// A waiting put gives up shortly before its deadline, because a step that runs out of time counts as a failure of the server.
 fn may_pause(pause: Duration, left: Duration, time_limit: Duration) -> bool {
@@ -28,8 +34,8 @@ pub(super) struct PutCall<'a, D> {
     pub(super) put: &'a Put<D>,
     pub(super) call: &'a Call,
     pub(super) tries: Tries<'a>,
-    /// Leases on the parts that were already present, until the put ends.
-    pub(super) leases: Vec<u64>,
+    /// Leases on the parts that were already present, and reservations that are not committed.
+    pub(super) held: ReleasedAtEnd<'a>,
 }
 
 /// Collects the results for consecutive blocks of a put.
@@ -41,6 +47,8 @@ pub(super) struct PutProgress {
     pub(super) outcomes: Vec<PartOutcome>,
     total_parts: usize,
     retention: Retention,
+    /// How often a step may still be repeated because a reservation has ended before its commit.
+    renewals: u32,
 }
 
 impl PutProgress {
@@ -50,7 +58,10 @@ impl PutProgress {
 
     pub(super) fn of_blocks<D>(put: &Put<D>, blocks: Range<usize>) -> Self {
         let total_parts = put.blocks[blocks.clone()].iter().map(|block| block.parts.len()).sum();
-        Self { first_block: blocks.start, left: blocks, outcomes: Vec::new(), total_parts, retention: put.retention }
+        let retention = put.retention;
+        let must_keep = retention == Retention::Keep || put.durability == Some(Durability::Durable);
+        let renewals = if must_keep { MAX_RENEWALS } else { 0 };
+        Self { first_block: blocks.start, left: blocks, outcomes: Vec::new(), total_parts, retention, renewals }
     }
 
     pub(super) fn is_done(&self) -> bool {
@@ -85,6 +96,7 @@ impl PutProgress {
         tries: &mut Tries<'_>,
     ) -> Result<()> {
         match step {
+            Ok((_, outcomes)) if self.must_repeat(&outcomes) && tries.left("put").is_ok() => self.renewals -= 1,
             Ok((granted, outcomes)) => match self.reason_to_wait(&outcomes) {
                 None => self.advance(granted, outcomes),
                 Some((_, pause)) if tries.left("put").is_ok_and(|left| may_pause(pause, left, tries.time_limit)) => {
@@ -101,6 +113,11 @@ impl PutProgress {
             }
         }
         Ok(())
+    }
+
+    /// Whether a step has lost a reservation of a block that must be kept.
+    pub(super) fn must_repeat(&self, outcomes: &[PartOutcome]) -> bool {
+        self.renewals > 0 && outcomes.iter().any(has_expired)
     }
 
     /// If a whole step was throttled and its blocks must not be dropped, returns the refusal and the pause that the server asks for.

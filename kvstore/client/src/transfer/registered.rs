@@ -169,7 +169,7 @@ impl Namespace {
         let (reply, _) = self.client.call_with_memory(borrowed, buffers.iter().copied(), left, request).await?;
         let reserved = reply.reserve.ok_or_else(|| Error::protocol("the answer to put_from has no reserve"))?;
         self.decide_next_put(&reserved);
-        state.leases.extend((reserved.lease_id != 0).then_some(reserved.lease_id));
+        state.held.1.lease_ids.extend((reserved.lease_id != 0).then_some(reserved.lease_id));
         let (granted, mut outcomes, slots) = read_reserve(&state.put.blocks[asked], reserved)?;
         read_commit(&slots, reply.commit.unwrap_or_default(), &mut outcomes)?;
         Ok((granted, outcomes))
@@ -220,16 +220,21 @@ impl Namespace {
         let left = tries.left(METHOD)?;
         let query_with_map = v1::LookupQuery { map: true, ..self.query_to_proto(query, call) };
         let request = v1::LookupRequest { ctx: Some(call.to_proto(left)), queries: vec![query_with_map] };
+        let mut has_lease = false;
         let asking = async {
             let mut reply = v1::LookupRequest::unpack(borrowed.conn().call(METHOD, request.pack()).await?)?;
             let mut result = reply.results.pop().ok_or_else(|| Error::protocol("the answer to a lookup is empty"))?;
+            has_lease = result.lease.is_some();
             let mapped = result.mapped.take().unwrap_or_default();
             let found = CachedPrefix::from_proto(result, query, &shared.hello())?;
             let parts = shared.files.read(borrowed.conn(), &mapped, PageTable::Filled).await?;
             Ok(MappedPrefix { found, parts })
         };
-        let answer = bounded(METHOD, left, asking).await;
-        shared.block_answered(borrowed, answer)
+        match bounded(METHOD, left, asking).await {
+            // Closing the connection ends the lease.
+            Err(error) if has_lease && !error.is_unreachable() => Err(error),
+            answer => shared.block_answered(borrowed, answer),
+        }
     }
 }
 
@@ -319,19 +324,17 @@ impl Client {
         error
     }
 
-    /// Ends a lease without waiting for the answer. If the request cannot be sent, the lease ends by itself.
+    /// Ends a lease without waiting for the answer. If the request cannot be sent, it is repeated in the background.
     pub async fn post_release(&self, lease: LeaseId, call: &Call) {
         self.post(v1::ReleaseRequest { lease_ids: vec![lease.0], ..Default::default() }, call).await;
     }
 
     pub(crate) async fn post(&self, request: v1::ReleaseRequest, call: &Call) {
-        // A failure is harmless, because leases end by themselves.
+        let pending = self.shared.pool.pending(&request);
         let connecting = bounded(v1::ReleaseRequest::METHOD, self.shared.within(call), self.shared.connection());
         let Ok(mut borrowed) = connecting.await else { return };
         let ctx = Some(call.to_proto(self.shared.config.liveness_timeout));
-        let request = v1::ReleaseRequest { ctx, ..request }.pack();
-        // The next call on this connection skips the answer.
-        if borrowed.conn().begin(v1::ReleaseRequest::METHOD, request, None).await.is_ok() {
+        if borrowed.conn().post(v1::ReleaseRequest { ctx, ..request }, pending).await.is_ok() {
             borrowed.give_back_unused();
         }
     }

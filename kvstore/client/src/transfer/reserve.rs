@@ -13,14 +13,15 @@ use crate::call::Call;
 use crate::client::Client;
 use crate::connection::Greeting;
 use crate::convert;
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::namespace::Namespace;
 use crate::put::{PartOutcome, Put, PutBlock, PutData, ReservedPart};
 use crate::region::MemorySlice;
+use crate::transport::Tries;
 use crate::value_layouts::ValueLayouts;
 
-/// Time limit for giving reservations back after a failed put. The server also frees them by itself later.
-pub(crate) const RELEASE_TIMEOUT: Duration = Duration::from_millis(500);
+/// Longest wait for giving reservations back after a failed step.
+const RELEASE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Releases the lease and the unused reservations of a reserve, also if its call is dropped. Others can then store the parts.
 pub(crate) struct ReleasedAtEnd<'a>(pub(crate) &'a Client, pub(crate) v1::ReleaseRequest);
@@ -75,6 +76,7 @@ impl Namespace {
             max_bytes: 0,
             ttl_ms: put.ttl.map_or(0, |d| u64::try_from(d.as_millis()).unwrap_or(u64::MAX)),
             priority: put.priority,
+            irreplaceable: true,
         }
     }
 }
@@ -188,4 +190,15 @@ fn read_result(result: v1::CommitResult) -> Result<PartOutcome> {
 /// Whether the server has refused a part because of a limit that may soon have room again.
 pub(super) fn is_throttled(outcome: &PartOutcome) -> bool {
     matches!(outcome, PartOutcome::Refused(error) if error.is_throttled())
+}
+
+/// Whether the reservation of a part has ended before its commit.
+pub(super) fn has_expired(outcome: &PartOutcome) -> bool {
+    matches!(outcome, PartOutcome::Refused(error) if error.kind() == ErrorKind::Refused(CoreKind::Expired))
+}
+
+/// Gives reservations back, so that the next attempt does not find them. If the time is over, that happens in the background.
+pub(super) async fn give_back(tries: &Tries<'_>, call: &Call, reservations: Vec<u64>) {
+    let brief = call.clone().within(tries.left("release").unwrap_or_default().min(RELEASE_TIMEOUT));
+    let _ = tries.shared.release(Vec::new(), reservations, Vec::new(), &brief).await;
 }

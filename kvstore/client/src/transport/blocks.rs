@@ -291,18 +291,13 @@ impl ClientInner {
         request_ids: Vec<Bytes>,
         call: &Call,
     ) -> Result<u32> {
-        let request = |ctx| v1::ReleaseRequest {
-            ctx: Some(ctx),
-            lease_ids: lease_ids.clone(),
-            reservation_ids: reservation_ids.clone(),
-            request_ids: request_ids.clone(),
-            prompts: Vec::new(),
-            unvouched_tokens: 0,
-        };
-        let reply = self.call(call, request).await;
-        match reply {
-            Ok(reply) => Ok(reply.released),
-            // The leases of an unreachable server end by themselves.
+        let request = v1::ReleaseRequest { lease_ids, reservation_ids, request_ids, ..Default::default() };
+        let pending = self.pool.pending(&request);
+        match self.call(call, |ctx| v1::ReleaseRequest { ctx: Some(ctx), ..request.clone() }).await {
+            Ok(reply) => {
+                pending.settle();
+                Ok(reply.released)
+            }
             Err(e) => self.miss(e).map(|_| 0),
         }
     }

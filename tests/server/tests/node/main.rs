@@ -8,12 +8,14 @@
 //! - `transports`, `leases`, `tenants`, `quotas`, `events`, `capacity` and `promises` test transports, access, limits and
 //!   durability.
 //! - `many_tenants` tests how small and large tenants share DRAM, and `reservation_limit` writers that wait for each other.
+//! - `tenant_space` tests that leases and pins neither make eviction overshoot nor take a quota.
 //! - `statistics` and `traffic` test the numbers in a status, the metrics and the log, `traces` the spans of calls, and
 //!   `embedded` tests private servers.
 //! - `long_prompts` tests every call with a prompt of a million tokens, and `load_estimates` the verdict "load or recompute".
 //! - `compression` tests codecs, near blocks and folded blocks.
 //! - `planning` tests the recording of a trace, and the comparison with a plan that is made from it.
 //! - `bad_input` and `block_wire` test wrong requests, `clients_die` and `slow_clients` clients that fail, and `overload` too many.
+//! - `stalled_writers` tests that nobody waits for another client's put, and `late_calls` that a call leaves nothing behind.
 //! - `unreachable_server` tests what clients see if the server fails, and `stale_ids` the ids that they remember from before.
 //! - `restart`, `damage`, `eio`, `failpoints`, `kill_loop` and `powercut` test failures of the server and its disk.
 //! - `smaller_tiers` tests starts with lower sizes than before, and `full_tiers` sessions in tiers without room.
@@ -45,6 +47,7 @@ mod grpc_callers;
 mod grpc_put;
 mod grpc_save;
 mod kill_loop;
+mod late_calls;
 mod leases;
 mod load_estimates;
 mod loans;
@@ -74,7 +77,9 @@ mod small_parts;
 mod smaller_tiers;
 mod snapshot;
 mod stale_ids;
+mod stalled_writers;
 mod statistics;
+mod tenant_space;
 mod tenants;
 mod traces;
 mod traffic;

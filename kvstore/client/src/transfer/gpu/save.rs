@@ -40,7 +40,7 @@ pub(super) async fn save_chunk(
     let shared = &namespace.client.shared;
     let mut call = state.staging.rest();
     if call.request_id.as_bytes().is_empty() {
-        // The server would take the reserves of two calls without an id for a repetition, and grant both.
+        // Without an id, the put from the chunk could not replace the reservations.
         call.request_id = RequestId::new(format!("save-{:016x}", rand::random::<u64>()).as_bytes())?;
     }
     let mut save = ChunkSave { namespace, state, put, tries: shared.begin(&call), call };
@@ -135,6 +135,7 @@ impl ChunkSave<'_> {
         let mut connection = self.tries.connection(METHOD).await?;
         let left = self.tries.left(METHOD)?;
         let reserve = self.namespace.reserve_request(self.put, asked, self.call.to_proto(left));
+        let reserve = v1::ReserveRequest { irreplaceable: false, ..reserve };
         let asking = async {
             if !connection.may_borrow() {
                 return v1::ReserveRequest::unpack(connection.conn().call(METHOD, reserve.pack()).await?);

@@ -24,9 +24,7 @@ use crate::region::loan::BorrowedSlots;
 use crate::region::pinned_files::{FilesByNonce, PinnedFile};
 use crate::transfer::pinning::list_files;
 use crate::transfer::progress::PutProgress;
-use crate::transfer::reserve::{
-    RELEASE_TIMEOUT, ReleasedAtEnd, blocks_of_call, is_throttled, read_commit, read_reserve,
-};
+use crate::transfer::reserve::{ReleasedAtEnd, blocks_of_call, give_back, is_throttled, read_commit, read_reserve};
 use crate::transport::{BlockRequest as _, Tries, bounded};
 
 const METHOD: &str = "put_from";
@@ -46,8 +44,8 @@ pub(super) async fn put_on_loan(
     let mut lent = LentPut { namespace, put, call, tries: shared.begin(call), present, uncommitted: Vec::new() };
     while !progress.is_done() && lent.is_allowed().await {
         match lent.step(progress.left.start).await {
-            Ok(Some((granted, some))) => progress.advance(granted, some),
-            Ok(None) => break,
+            Ok(Some((granted, some))) if !progress.must_repeat(&some) => progress.advance(granted, some),
+            Ok(_) => break,
             Err(error) => {
                 shared.unshared.note_failure(&error);
                 break;
@@ -56,7 +54,7 @@ pub(super) async fn put_on_loan(
     }
     if !lent.uncommitted.is_empty() {
         // They also end with their loan, but the next path could still find them in progress.
-        let _ = shared.release(Vec::new(), lent.uncommitted, Vec::new(), &call.clone().within(RELEASE_TIMEOUT)).await;
+        give_back(&lent.tries, call, lent.uncommitted).await;
     }
 }
 

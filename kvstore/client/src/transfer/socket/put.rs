@@ -15,7 +15,7 @@ use crate::block_protocol::conn::Conn;
 use crate::error::{Error, Result};
 use crate::put::{PartOutcome, PutBlock, PutData, ReservedPart};
 use crate::transfer::progress::PutCall;
-use crate::transfer::reserve::{RELEASE_TIMEOUT, read_commit, read_reserve};
+use crate::transfer::reserve::{give_back, read_commit, read_reserve};
 use crate::transport::{BlockRequest as _, bounded};
 
 impl<D: PutData + Clone + 'static> PutCall<'_, D> {
@@ -32,17 +32,18 @@ impl<D: PutData + Clone + 'static> PutCall<'_, D> {
         let reserve = |ctx| self.namespace.reserve_request(self.put, &asked, ctx);
         let reply = shared.call_once(&self.tries, self.call, reserve).await?;
         self.namespace.decide_next_put(&reply);
-        self.leases.extend((reply.lease_id != 0).then_some(reply.lease_id));
+        self.held.1.lease_ids.extend((reply.lease_id != 0).then_some(reply.lease_id));
         let (granted, mut outcomes, slots) = read_reserve(blocks, reply)?;
-        if !slots.is_empty()
-            && let Err(e) = self.write_and_commit(&slots, &mut outcomes).await
-        {
-            // Release the reservations now, so that the next attempt does not find them.
-            let reservations = slots.iter().map(|s| s.reservation_id).collect();
-            let brief = self.call.clone().within(RELEASE_TIMEOUT);
-            let _ = shared.release(Vec::new(), reservations, Vec::new(), &brief).await;
-            return Err(e);
+        if slots.is_empty() {
+            return Ok((granted, outcomes));
         }
+        self.held.1.reservation_ids = slots.iter().map(|slot| slot.reservation_id).collect();
+        let written = self.write_and_commit(&slots, &mut outcomes).await;
+        let reservations = std::mem::take(&mut self.held.1.reservation_ids);
+        if slots.iter().any(|slot| !outcomes[slot.outcome].is_kept()) {
+            give_back(&self.tries, self.call, reservations).await;
+        }
+        written?;
         Ok((granted, outcomes))
     }
 
@@ -85,7 +86,7 @@ impl<D: PutData + Clone + 'static> PutCall<'_, D> {
         let reply = shared.block_answered(borrowed, answer)?;
         let reserved = reply.reserve.ok_or_else(|| Error::protocol("the answer to a put has no reserve"))?;
         self.namespace.decide_next_put(&reserved);
-        self.leases.extend((reserved.lease_id != 0).then_some(reserved.lease_id));
+        self.held.1.lease_ids.extend((reserved.lease_id != 0).then_some(reserved.lease_id));
         let (granted, mut outcomes, slots) = read_reserve(blocks, reserved)?;
         if slots.is_empty() && outcomes.iter().any(|outcome| matches!(outcome, PartOutcome::Refused(_))) {
             return Ok(None);
@@ -113,7 +114,7 @@ async fn send_whole(
     may_travel_plain: bool,
 ) -> Result<v1::PutFromReply> {
     const METHOD: &str = "put";
-    let call = conn.next_call();
+    let call = conn.next_granting_call();
     let bytes = parts.iter().map(|part| part.len() + ChunkSums::bytes_for(part.len())).sum();
     conn.begin_frame(&frame(call, true, request.pack()), bytes, may_travel_plain);
     for part in &parts {

@@ -1,0 +1,137 @@
+//! Ends what failed calls have left on a server: the grants of replies that nobody has read, and releases that may not have arrived.
+//!
+//! Leases and reservations would expire by themselves, but memory that is pinned for reading in place would not. The task has a connection
+//! of its own and keeps trying, since such calls mostly fail while the server is slow, and the circuit breaker stops all other calls then.
+
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+
+use kvkeep_proto::v1;
+use tokio::runtime::Handle;
+use tokio::time::Instant;
+
+use super::conn::{Address, Conn};
+use crate::config::ClientConfig;
+use crate::error::Result;
+use crate::process::lock;
+use crate::transport::BlockRequest as _;
+
+/// Most leases, reservations, requests and calls that wait. Further ones end by themselves.
+const MAX_WAITING: usize = 65_536;
+/// The first pause between two attempts, which then doubles.
+const MIN_PAUSE: Duration = Duration::from_millis(20);
+const MAX_PAUSE: Duration = Duration::from_secs(1);
+/// A server that is unreachable for longer has ended the client's instance, or its leases have expired.
+const MAX_OUTAGE: Duration = Duration::from_secs(120);
+
+/// What a client has yet to end on one start of a server.
+pub(crate) struct Leftovers {
+    pub(super) address: Address,
+    pub(super) server_epoch: u64,
+    config: ClientConfig,
+    /// Ends with the client.
+    client: Weak<()>,
+    runtime: Handle,
+    /// Set while the task runs.
+    waiting: Mutex<Option<v1::ReleaseRequest>>,
+}
+
+fn count(request: &v1::ReleaseRequest) -> usize {
+    request.lease_ids.len() + request.reservation_ids.len() + request.request_ids.len() + request.abandoned_calls.len()
+}
+
+/// Returns the first entries of each list, which together fit into one call.
+fn first(all: &v1::ReleaseRequest, max_keys: usize) -> v1::ReleaseRequest {
+    let each = (max_keys / 4).max(1);
+    v1::ReleaseRequest {
+        lease_ids: all.lease_ids.iter().take(each).copied().collect(),
+        reservation_ids: all.reservation_ids.iter().take(each).copied().collect(),
+        request_ids: all.request_ids.iter().take(each).cloned().collect(),
+        abandoned_calls: all.abandoned_calls.iter().take(each).copied().collect(),
+        ..Default::default()
+    }
+}
+
+impl Leftovers {
+    pub(super) fn new(address: Address, server_epoch: u64, config: &ClientConfig, client: Weak<()>) -> Arc<Self> {
+        let config = config.clone();
+        Arc::new(Self { address, server_epoch, config, client, runtime: Handle::current(), waiting: Mutex::default() })
+    }
+
+    pub(super) fn add(self: &Arc<Self>, more: v1::ReleaseRequest) {
+        if count(&more) == 0 {
+            return;
+        }
+        let mut waiting = lock(&self.waiting);
+        let Some(known) = &mut *waiting else {
+            *waiting = Some(more);
+            drop(waiting);
+            self.runtime.spawn(Arc::clone(self).keep_trying());
+            return;
+        };
+        if count(known) < MAX_WAITING {
+            known.lease_ids.extend(more.lease_ids);
+            known.reservation_ids.extend(more.reservation_ids);
+            known.request_ids.extend(more.request_ids);
+            known.abandoned_calls.extend(more.abandoned_calls);
+        }
+    }
+
+    async fn keep_trying(self: Arc<Self>) {
+        let until = Instant::now() + MAX_OUTAGE;
+        let mut pause = MIN_PAUSE;
+        while self.client.strong_count() > 0 && Instant::now() < until {
+            if self.release_all().await.is_ok() {
+                return;
+            }
+            tokio::time::sleep(pause).await;
+            pause = MAX_PAUSE.min(2 * pause);
+        }
+        *lock(&self.waiting) = None;
+    }
+
+    async fn release_all(&self) -> Result<()> {
+        let mut conn = Conn::dial(&self.address, &self.config).await?;
+        loop {
+            let request = {
+                let mut waiting = lock(&self.waiting);
+                // A restart has ended everything.
+                waiting.take_if(|all| count(all) == 0 || conn.hello.server_epoch != self.server_epoch);
+                let Some(all) = &*waiting else { return Ok(()) };
+                first(all, conn.hello.limits.max_batch_keys)
+            };
+            match conn.call(v1::ReleaseRequest::METHOD, request.clone().pack()).await {
+                Err(error) if error.is_unreachable() || error.is_throttled() => return Err(error),
+                // Any other refusal would be repeated.
+                _ => {}
+            }
+            if let Some(all) = &mut *lock(&self.waiting) {
+                all.lease_ids.drain(..request.lease_ids.len());
+                all.reservation_ids.drain(..request.reservation_ids.len());
+                all.request_ids.drain(..request.request_ids.len());
+                all.abandoned_calls.drain(..request.abandoned_calls.len());
+            }
+        }
+    }
+}
+
+/// A release that the server has not answered. If this value is dropped, the release is repeated in the background.
+pub(crate) struct PendingRelease {
+    pub(super) leftovers: Option<Arc<Leftovers>>,
+    pub(super) request: v1::ReleaseRequest,
+}
+
+impl PendingRelease {
+    /// Notes that the release is not needed any more.
+    pub(crate) fn settle(mut self) {
+        self.leftovers = None;
+    }
+}
+
+impl Drop for PendingRelease {
+    fn drop(&mut self) {
+        if let Some(leftovers) = &self.leftovers {
+            leftovers.add(std::mem::take(&mut self.request));
+        }
+    }
+}

@@ -36,6 +36,7 @@ from lmcache.v1.distributed.l2_adapters import create_l2_adapter
 from lmcache.v1.distributed.l2_adapters.config import L2AdaptersConfig
 from lmcache.v1.distributed.serde import SerdeConfig
 from lmcache.v1.distributed.storage_manager import StorageManager, l1_owners_of
+from rival import RivalServer
 
 BOUND = 5.0
 """Time limit in seconds: much longer than an unreachable server may take, and shorter than a hanging test."""
@@ -63,6 +64,17 @@ def test_chunks_come_back_as_they_were(made, server):
     again = store(adapter, keys[:8], source)
     assert again.is_successful() and again.bytes_transferred() == 0
     assert adapter.get_usage().bytes_by_cache_salt[""] == 8 * source[0].get_size()
+
+
+def test_chunks_that_another_server_is_writing_are_stored_all_the_same(tmp_path, made):
+    keys, source = object_keys(4), [memory(n) for n in range(4)]
+    with RivalServer(tmp_path).start() as server:
+        adapter, other = made(at=server), made(at=server, durability="durable")
+        for each in (adapter, other):
+            stored(each, object_keys(1), source[:1])
+        with server.stuck_in(lambda: store(other, keys, source)):
+            assert store(adapter, keys, source).is_successful()
+            assert lookup(adapter, keys) == [True] * 4
 
 
 def test_locks_count(made, server):

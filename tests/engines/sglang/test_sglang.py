@@ -31,6 +31,7 @@ from pools import (  # noqa: F401 (fixtures)
     same,
     server,
 )
+from rival import RivalServer
 from sglang.srt.managers.cache_controller import HiCacheController
 from sglang.srt.managers.kv_hints import decode_kv_hints_envelope
 from sglang.srt.mem_cache.hicache_storage import HiCacheStorageExtraInfo, PoolHitPolicy, PoolName, PoolTransfer
@@ -286,6 +287,17 @@ def test_the_engines_own_controller_backs_up_and_prefetches(made, monkeypatch):
     assert engine._page_transfer(prefetch) == pages
     assert same(pool, range(pages), pool, range(400, 700))
     assert store.leases_held() == 0
+
+
+def test_pages_that_another_engine_is_writing_are_stored_all_the_same(tmp_path, made):
+    pool = mha_pool("page_first")
+    fill(pool, 10)
+    keys = page_keys(8)
+    with RivalServer(tmp_path).start() as server:
+        store, other = made(pool, at=server), made(pool, at=server, durability="durable")
+        with server.stuck_in(lambda: other.batch_set_v1(keys, indices(pool, range(8)))):
+            assert store.batch_set_v1(keys, indices(pool, range(8))) == [True] * 8
+            assert store.batch_exists(keys) == 8
 
 
 def test_leases_end_with_the_get(made, server):

@@ -32,9 +32,9 @@ def request_of(name: str, tokens: int, keys: list[bytes], hints: dict | None = N
 
 
 class ConnectorPair:
-    def __init__(self, endpoint: str, *, part_bytes: int, tokens_per_block: int, max_blocks: int, role: str = "kv_both"):
-        """`max_blocks`: the longest prompt."""
-        options = Options(endpoint=endpoint, max_lookup_seconds=_SECONDS, max_save_seconds=_SECONDS)
+    def __init__(self, endpoint: str, *, part_bytes: int, tokens_per_block: int, max_blocks: int, role: str = "kv_both", **more):
+        """`max_blocks`: the longest prompt. `more`: further options of the connector."""
+        options = Options(endpoint=endpoint, max_lookup_seconds=_SECONDS, max_save_seconds=_SECONDS, **more)
         layout = kvkeep.KvLayout(
             "a model",
             [kvkeep.Group(tokens_per_block, part_bytes)],

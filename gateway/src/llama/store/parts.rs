@@ -4,7 +4,7 @@
 use anyhow::{Result, bail, ensure};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use kvkeep_client::{CachedPrefix, Call, GetItem, LookupQuery, Namespace, PartOutcome, Put, PutBlock};
+use kvkeep_client::{CachedPrefix, Call, GetItem, LookupQuery, Namespace, PartOutcome, Put, PutBlock, Retention};
 use kvkeep_core::MissReason;
 use tokio::task::spawn_blocking;
 
@@ -114,9 +114,16 @@ impl Parts {
             let parent = chain[..first].last().or(before.last()).cloned();
             let put =
                 Put { parent, first_block: (before.len() + first) as u32, blocks: blocks.collect(), ..Put::default() };
-            for outcome in self.namespace.put(&put, call).await? {
-                if let PartOutcome::Refused(error) = outcome {
-                    return Err(error.into());
+            let mut outcomes = self.namespace.put(&put, call).await?;
+            // Another writer may never finish, and a put that must keep its blocks does not give way.
+            if outcomes.iter().any(|outcome| matches!(outcome, PartOutcome::InProgressElsewhere { .. })) {
+                outcomes = self.namespace.put(&Put { retention: Retention::Keep, ..put }, call).await?;
+            }
+            for outcome in outcomes {
+                match outcome {
+                    PartOutcome::Refused(error) => return Err(error.into()),
+                    PartOutcome::InProgressElsewhere { .. } => bail!("another client is writing a block of the state"),
+                    PartOutcome::Stored { .. } | PartOutcome::AlreadyPresent { .. } => {}
                 }
             }
         }

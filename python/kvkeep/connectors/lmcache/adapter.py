@@ -2,13 +2,14 @@
 
 - Lookup and lock takes one lease per namespace and task, and reports each key separately, as groups with a sliding
   window require. The lease ends when all its keys are unlocked, or after `lease_seconds`.
-- Store succeeds if every object is stored afterwards or is being stored by another server, and reports only the
+- Store succeeds if every object is stored afterwards, and reports only the
   bytes of new objects. It waits up to `max_save_seconds` for a private server to start.
 - Load fills the caller's memory, and skips an object if a part is missing or has the wrong size.
 """
 
 from __future__ import annotations
 
+import functools
 import itertools
 import os
 import threading
@@ -31,6 +32,7 @@ from ..comparison import Comparison
 from ..hints import HintReader
 from ..leases import look_up
 from ..memory import shared_at
+from ..puts import put_all
 from ..spot_checks import Block
 from ..store import Calls
 from .accounts import Accounts
@@ -168,7 +170,8 @@ class KVKeepAdapter(L2AdapterInterface, metaclass=guard.Guarded):
                 continue
             blocks, parts, order = _blocks(space, keys, items)
             buffers = [(objects[n].data_ptr, objects[n].get_size()) for n in order]
-            stored = namespace.put_from(
+            put = functools.partial(
+                namespace.put_from,
                 blocks,
                 buffers,
                 parts=parts,
@@ -178,14 +181,14 @@ class KVKeepAdapter(L2AdapterInterface, metaclass=guard.Guarded):
                 values=self._spaces.value_layout(keys[items[0]], space),
                 call=self._call(self._options.max_save_seconds, keys[items[0]]),
             )
+            stored, outcomes = put_all(put)
             space.not_finite.after(stored)
-            for n, outcome in zip(order, stored.outcomes):
+            for n, outcome in zip(order, outcomes):
                 if outcome == kvkeep.STORED:
                     fresh.append(n)
-                # An object that another client is writing counts as stored.
-                elif outcome not in (kvkeep.ALREADY_PRESENT, kvkeep.IN_PROGRESS):
+                elif outcome != kvkeep.ALREADY_PRESENT:
                     whole = False
-            present = [n for n, outcome in zip(order, stored.outcomes) if outcome == kvkeep.ALREADY_PRESENT]
+            present = [n for n, outcome in zip(order, outcomes) if outcome == kvkeep.ALREADY_PRESENT]
             if space.checks is not None and present:
                 last = [_block(space, keys[n], objects[n]) for n in present[-space.checks.blocks_needed :]]
                 space.checks.compare(namespace, last, self._call(self._options.max_load_seconds, keys[items[0]]))

@@ -13,6 +13,7 @@
 from __future__ import annotations
 
 import ctypes
+import functools
 import hashlib
 import itertools
 import logging
@@ -31,6 +32,7 @@ from ..comparison import tolerance_of
 from ..finite import Run, value_layout
 from ..identity import Identity
 from ..options import StoreOptions
+from ..puts import put_all
 from ..spot_checks import Block, Values
 from ..store import Store
 
@@ -204,12 +206,13 @@ class Pool(Store):
         durability: str,
         call: kvkeep.Call,
     ) -> list[bool]:
-        """Saves pages. The result is also True for pages that another engine is saving. `salt` follows the hashes in `before`."""
+        """Saves pages, and returns which of them are stored. `salt` follows the hashes in `before`."""
         if (namespace := self.usable()) is None:
             return [False] * len(keys)
         buffers, blocks = self._buffers(host_indices, len(keys))
         parent = key_of(before[-1]) + salt if before else None
-        stored = namespace.put_from(
+        put = functools.partial(
+            namespace.put_from,
             keys,
             buffers,
             blocks,
@@ -220,13 +223,14 @@ class Pool(Store):
             values=self._value_layout,
             call=call,
         )
+        stored, outcomes = put_all(put)
         self.not_finite.after(stored)
         if self.checks is not None:
-            present = [n for n, outcome in enumerate(stored.outcomes) if outcome == kvkeep.ALREADY_PRESENT]
+            present = [n for n, outcome in enumerate(outcomes) if outcome == kvkeep.ALREADY_PRESENT]
             # Later tokens depend more on the model's settings.
             last = [self._block(keys[n], host_indices, n) for n in present[-self.checks.blocks_needed :]]
             self.checks.compare(namespace, last, call)
-        return [outcome in (kvkeep.STORED, kvkeep.ALREADY_PRESENT, kvkeep.IN_PROGRESS) for outcome in stored.outcomes]
+        return [outcome in (kvkeep.STORED, kvkeep.ALREADY_PRESENT) for outcome in outcomes]
 
     # Memory of the pages.
 

@@ -17,6 +17,7 @@ of layers, heads, width, type and block size, and the default namespace is `tran
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import itertools
 import logging
@@ -37,6 +38,7 @@ from ..conversations import SessionNotSaved, session_durability
 from ..finite import NotFiniteWarning, Run, value_layout
 from ..idle_sessions import stored_blocks
 from ..option_values import microseconds, seconds
+from ..puts import put_all
 from ..store import Calls
 from .inputs import Prompt, Unsupported
 from .sessions import Conversation
@@ -334,7 +336,8 @@ class PrefixStore(metaclass=guard.Guarded):
         while here < len(keys):
             count = min(staging.blocks, len(keys) - here)
             self._fill(staging.view(self, count), cache, here * self._block_tokens)
-            stored = namespace.put_from(
+            put = functools.partial(
+                namespace.put_from,
                 keys[here : here + count],
                 staging.geometry,
                 list(range(count)),
@@ -344,8 +347,9 @@ class PrefixStore(metaclass=guard.Guarded):
                 # The blocks must last until the session names them, which writes them to disk.
                 keep=bool(session) and self._session_durability is not None,
                 values=self._values,
-                call=self._call(session, staging.order()),
             )
+            # Each put needs an order of its own.
+            stored, _ = put_all(lambda put=put, **more: put(call=self._call(session, staging.order()), **more))
             self._not_finite.after(stored)
             here += stored.kept
             if stored.kept < count:

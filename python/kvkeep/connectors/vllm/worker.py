@@ -69,6 +69,8 @@ class _Put:
     """No further block is copied from the GPU."""
     due_at: float | None = None
     """When its step was first seen to have run."""
+    may_repeat: bool = False
+    """If it skips parts that another call is writing, a second put can still read its blocks."""
 
 
 class WorkerSide:
@@ -149,8 +151,10 @@ class WorkerSide:
         """Waits for saves whose blocks are reused in this step."""
         if not step.fences or not self._puts:
             return
-        self._collect_puts(self._namespace.poll(SAVES, 512))
         wanted = set(step.fences)
+        for put in self._puts.values():
+            put.may_repeat &= put.save.job not in wanted
+        self._collect_puts(self._namespace.poll(SAVES, 512))
         puts = {ticket: put for ticket, put in self._puts.items() if put.save.job in wanted and not put.is_fenced}
         if not puts:
             return
@@ -188,6 +192,8 @@ class WorkerSide:
 
     def end_transfers(self) -> None:
         """Cancels all transfers, and waits until none of them uses KV memory. vLLM has waited for them before, so there are usually none."""
+        for put in self._puts.values():
+            put.may_repeat = False
         for ticket in [*self._gets, *self._puts]:
             self._namespace.cancel(ticket)
         until = time.monotonic() + _TAKEN_BACK_WAIT
@@ -297,14 +303,17 @@ class WorkerSide:
             if not self.is_ready:
                 self._saved(save, 0, False)
                 continue
-            try:
-                self._submit_save(save)
-            except Exception:
-                log.exception("kvkeep: a save failed")
-                self.stats.count("errors")
-                self._saved(save, 0, False)
+            self._start_save(save, keep=False)
 
-    def _submit_save(self, save: Save) -> None:
+    def _start_save(self, save: Save, keep: bool) -> None:
+        try:
+            self._submit_save(save, keep)
+        except Exception:
+            log.exception("kvkeep: a save failed")
+            self.stats.count("errors")
+            self._saved(save, 0, False)
+
+    def _submit_save(self, save: Save, keep: bool) -> None:
         skipped, key_len = self._leading_empty(save.blocks, self._saved_lanes), save.blocks.key_len
         keys, parts, buffers, _ = self._items(save.blocks, self._saved_lanes, skipped)
         order = self._memory.order() if self._memory is not None else None
@@ -318,6 +327,7 @@ class WorkerSide:
             parent=save.blocks.keys[(skipped - 1) * key_len : skipped * key_len] if skipped else save.parent,
             first_block=save.first + skipped,
             durability=self._options.durability,
+            keep=keep,
             values=values,
             call=kvkeep.Call(
                 request_name(save.request_id),
@@ -332,7 +342,7 @@ class WorkerSide:
             self._saved(save, 0, False)
             return
         counts = [len(p) for p in parts] if isinstance(parts[0], list) else [1] * (len(save.blocks) - skipped)
-        self._puts[ticket] = _Put(save, skipped, counts, time.monotonic(), order)
+        self._puts[ticket] = _Put(save, skipped, counts, time.monotonic(), order, may_repeat=not keep)
         self._not_due.append(self._puts[ticket])
 
     def results(self, step: Step | None, finished: set[str]) -> tuple[set[str], set[str]]:
@@ -419,9 +429,11 @@ class WorkerSide:
             if put is None:
                 continue
             self.stats.observe("save_seconds", time.monotonic() - put.started)
-            # A part that another call is writing counts as stored.
-            outcomes = done.put_result.outcomes if done.put_result is not None else b""
-            stored, kept = put.blocks, outcomes.index(kvkeep.REFUSED) if kvkeep.REFUSED in outcomes else len(outcomes)
+            if put.may_repeat and done.put_result is not None and kvkeep.IN_PROGRESS in done.put_result.outcomes:
+                # The other call may never finish, and a put that must keep its blocks does not give way.
+                self._start_save(put.save, keep=True)
+                continue
+            stored, kept = put.blocks, done.put_result.kept if done.put_result is not None else 0
             for parts in put.parts:
                 kept -= parts
                 if kept < 0:

@@ -78,6 +78,11 @@ impl NvmeEvictor {
         self.made.load(Ordering::Acquire)
     }
 
+    /// Whether a tenant has a quota on NVMe.
+    pub(super) fn has_quota(&self, tenant: TenantId) -> bool {
+        self.quotas.quota(tenant, Level::Lower).is_some()
+    }
+
     /// The bytes that were free when a part last found no space.
     pub(super) fn gap_bytes(&self) -> u64 {
         self.gap_bytes.load(Ordering::Relaxed)
@@ -106,7 +111,7 @@ impl NvmeEvictor {
 
     /// Frees space for the owner of a quota although the policy has no victim among the tenants that exceed their share. Returns how much.
     async fn free_quota(&self, tenant: TenantId, bytes: u64) -> u64 {
-        if self.quotas.quota(tenant, Level::Lower).is_none() {
+        if !self.has_quota(tenant) {
             return 0;
         }
         if self.quotas.revoke_excess_leases(tenant, Level::Lower) {

@@ -23,8 +23,9 @@ use super::usage::RefusedBytes;
 
 /// How often to evict and retry before NVMe counts as full. Other writers may take the free space first.
 const MAX_NVME_TRIES: usize = 8;
-/// How often a write of token ids evicts and retries. They must not lose against a stream of KV cache.
-const MAX_TOKEN_TRIES: usize = 256;
+/// The same for token ids and for parts within a quota. They must lose neither against a stream of other writes, nor because
+/// evicting small parts leaves only small gaps.
+const MAX_GUARANTEED_TRIES: usize = 256;
 /// Most parts of one flush that are written at the same time.
 const MAX_FLUSH_WRITES: usize = 64;
 
@@ -122,7 +123,8 @@ impl NvmeWriter {
         let least_bytes = if encoding == Encoding::RAW { meta.len } else { meta.len / 2 };
         let mut tries = 0;
         let mut failed_drives = 0;
-        let max_tries = if is_token_ids { MAX_TOKEN_TRIES } else { MAX_NVME_TRIES };
+        let max_tries =
+            if is_token_ids || self.evictor.has_quota(meta.tenant) { MAX_GUARANTEED_TRIES } else { MAX_NVME_TRIES };
         while tries < max_tries {
             let made = self.evictor.made();
             match nvme.admit(least_bytes, if durable { Durability::Durable } else { meta.durability }) {

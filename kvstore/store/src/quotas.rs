@@ -60,11 +60,7 @@ impl QuotaAccounts {
         quotas: &[TenantQuota],
         nvme_bytes: u64,
     ) -> Arc<Self> {
-        // DRAM changes hands in whole files, so leased blocks may keep almost one file more than they fill.
-        let arena = storage.arena.config();
-        let dram_bytes = usable(arena.capacity_bytes).saturating_sub(arena.file_bytes()).max(1);
-        let lower_bytes = if storage.nvme.is_some() { usable(nvme_bytes) } else { 0 };
-        storage.directory.lock().leases_mut().set_capacity([dram_bytes, lower_bytes]);
+        storage.directory.lock().leases_mut().set_capacity(lease_capacity(storage, nvme_bytes));
         limit_lending(storage, quotas);
         Arc::new(Self {
             storage: Arc::clone(storage),
@@ -180,9 +176,19 @@ impl QuotaAccounts {
         self.storage.directory.lock().leases_mut().set_pinned_bytes(bytes);
     }
 
-    /// Takes back the space of a tenant's quota from leases that were granted when it was not needed for quotas. `false`: there are none.
+    /// Takes back the space of a tenant's quota in a full tier from leases that exceed their share by now. `false`: there are none.
     pub(super) fn revoke_excess_leases(&self, tenant: TenantId, level: Level) -> bool {
-        self.quota(tenant, level).is_some() && self.storage.directory.lock().leases_mut().revoke_excess(level)
+        if self.quota(tenant, level).is_none() {
+            return false;
+        }
+        let capacity @ [dram_bytes, nvme_bytes] = lease_capacity(&self.storage, self.nvme_bytes);
+        let mut directory = self.storage.directory.lock();
+        // Gaps between leased parts and a full file system can make NVMe hold less than the leases have counted on.
+        let held_bytes = directory.totals().lower_bytes;
+        directory.leases_mut().set_capacity([dram_bytes, nvme_bytes.min(held_bytes)]);
+        let has_revoked = directory.leases_mut().revoke_excess(level);
+        directory.leases_mut().set_capacity(capacity);
+        has_revoked
     }
 
     pub(super) fn count_evicted(&self, tenant: TenantId, level: Level, bytes: u64) {
@@ -195,6 +201,14 @@ impl QuotaAccounts {
     pub(super) fn note_refused(&self, tenant: TenantId) {
         self.refused.lock().insert(tenant, Instant::now());
     }
+}
+
+/// The bytes of each tier that quotas and leases divide among them.
+fn lease_capacity(storage: &Storage, nvme_bytes: u64) -> [u64; 2] {
+    // DRAM changes hands in whole files, so leased blocks may keep almost one file more than they fill.
+    let arena = storage.arena.config();
+    let dram_bytes = usable(arena.capacity_bytes).saturating_sub(arena.file_bytes()).max(1);
+    [dram_bytes, if storage.nvme.is_some() { usable(nvme_bytes) } else { 0 }]
 }
 
 /// Confines the slots that clients use in place to the files that these quotas leave.

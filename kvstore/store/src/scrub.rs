@@ -214,11 +214,13 @@ impl Scrubber {
             if self.tasks.stopping().is_cancelled() {
                 break;
             }
-            let Some(part) = self.storage.arena.pin(*slot) else { continue };
-            bytes += part.len() as u64;
+            let Some((meta, len)) = self.storage.arena.pin(*slot).map(|part| (part.meta(), part.len())) else {
+                continue;
+            };
+            bytes += len as u64;
             self.storage.counters.scrubbed_copies.one();
             if self.storage.arena.verify(*slot, std::thread::yield_now) == Some(false) {
-                match part.meta() {
+                match meta {
                     Ok(meta) => self.storage.drop_bad_copy(&meta.id, *slot),
                     Err(error) => {
                         // Even the entry of the slot is damaged. `false`: another caller has already found it.

@@ -191,17 +191,21 @@ impl Arena {
     }
 
     /// Whether the checksums of a slot are right. `None`: the slot was freed. `between` is called before each chunk of 64
-    /// KiB, so that a background task can yield.
+    /// KiB, so that a background task can yield. The slot is not pinned meanwhile: on a busy host, such a task may pause for seconds, and
+    /// would keep the whole file from changing its tenant.
     pub fn verify(&self, slot: SlotRef, between: impl Fn()) -> Option<bool> {
-        let pinned = self.pin(slot)?;
-        let Ok(meta) = pinned.meta() else { return Some(false) };
-        let as_long = meta.sums.as_slice().len() == ChunkSums::count_for(pinned.len());
-        let chunks = pinned.chunks(SUM_CHUNK_BYTES).enumerate();
-        let mut good = chunks.map(|(n, chunk)| {
+        let (meta, len) = self.pin(slot).map(|pinned| (pinned.meta(), pinned.len()))?;
+        let Some(meta) = meta.ok().filter(|meta| meta.sums.as_slice().len() == ChunkSums::count_for(len)) else {
+            return Some(false);
+        };
+        for (n, start) in (0..len).step_by(SUM_CHUNK_BYTES).enumerate() {
             between();
-            meta.sums.first_mismatch(n, chunk).is_none()
-        });
-        Some(as_long && good.all(|good| good))
+            let chunk = start..len.min(start + SUM_CHUNK_BYTES);
+            if meta.sums.first_mismatch(n, &self.pin(slot)?[chunk]).is_some() {
+                return Some(false);
+            }
+        }
+        Some(true)
     }
 
     /// The published slots, one extent at a time, for a scrub. Slots that are published or freed meanwhile may be missing or

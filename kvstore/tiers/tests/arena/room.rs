@@ -142,6 +142,16 @@ fn a_tenant_without_memory_gets_a_new_file_from_one_that_has_many() {
 }
 
 #[test]
+fn a_scrub_that_pauses_keeps_no_memory() {
+    let dir = folder();
+    let arena = open_empty(&config(dir.path()));
+    let slot = put(&arena, A, 0, 200_000).unwrap();
+    assert_eq!(arena.verify(slot, || assert!(!arena.is_pinned(slot))), Some(true));
+    assert_eq!(arena.verify(slot, || _ = arena.free(slot)), None);
+    assert_eq!(arena.usage().used_bytes, 0);
+}
+
+#[test]
 fn no_active_tenant_loses_its_last_extent() {
     let dir = folder();
     let arena = open_empty(&config(dir.path()));

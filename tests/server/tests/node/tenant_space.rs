@@ -355,9 +355,15 @@ async fn a_quota_is_available_whatever_others_have_leased() {
         if !is_set_first {
             host.set_quota(tier, quota).await;
         }
-        host.fill_quota(tier, quota, *PART_SIZES.choose(rng).unwrap()).await;
-        // The last file of a borrower can be the only memory that is left for a quota.
-        let keeps_leases = is_set_first && (tier == Tier::Nvme || tenants.len() == 1);
+        let part_bytes = *PART_SIZES.choose(rng).unwrap();
+        host.fill_quota(tier, quota, part_bytes).await;
+        // A quota prevails over leases if it needs the last file of a tenant in DRAM, or the gaps between small parts on NVMe.
+        let keeps_leases = is_set_first
+            && if tier == Tier::Dram {
+                tenants.len() == 1
+            } else {
+                tenants.iter().all(|tenant| tenant.part_bytes == part_bytes)
+            };
         for (tenant, keys) in leased.iter().filter(|_| keeps_leases) {
             tenant.assert_has(keys).await;
         }

@@ -1,7 +1,7 @@
 """Compares four healthy engines beside four that are frozen in puts with the same engines alone, in alternating rounds.
 
 All belong to one tenant. A request stores one of four shared prefixes with a continuation of its own, and then looks it up and loads it.
-The frozen engines were caught while the server waited for those prefixes, and together they hold all that their tenant may reserve.
+The frozen engines were caught while the server waited for those prefixes, and by default hold all that their tenant may reserve.
 Only complete requests count towards the throughput. The server has a full DRAM tier and no NVMe, whose speed would hide the rest.
 """
 
@@ -26,7 +26,8 @@ from testbed import Kvkeepd, Process, eventually, sizes
 ENGINES = 4
 MODEL = Model("default", MIB // 2, 1)
 DRAM_BYTES = 512 * MIB
-FROZEN_BLOCKS = MODEL.blocks_in(DRAM_BYTES // 4 * 3 // 4 // ENGINES)
+TENANT_SHARE_MIB = DRAM_BYTES // 4 * 3 // 4 // MIB
+"""What one tenant may reserve."""
 SHARED_BLOCKS = 4
 OWN_BLOCKS = 4
 DEADLINE_SECONDS = 3
@@ -71,12 +72,12 @@ def serve_requests(endpoint: str, is_shared: bool, shared: list[str], start: flo
     return requests
 
 
-def put_forever(endpoint: str, name: str) -> None:
+def put_forever(endpoint: str, name: str, blocks: int) -> None:
     namespace = connect(endpoint)
     for number in count():
         print(f"{name}-{number}", flush=True)
-        keys = Prefix(f"{name}-{number}", FROZEN_BLOCKS).keys
-        namespace.put_from(keys, buffers(FROZEN_BLOCKS, False), keep=True, call=kvkeep.Call(deadline=120))
+        keys = Prefix(f"{name}-{number}", blocks).keys
+        namespace.put_from(keys, buffers(blocks, False), keep=True, call=kvkeep.Call(deadline=120))
 
 
 def freeze_in_put(engine: Process, server: Kvkeepd) -> str:
@@ -103,12 +104,14 @@ def held_bytes(server: Kvkeepd) -> int:
     return int(counters["kvkeep_reserved_bytes"])
 
 
-def run_round(server: Kvkeepd, healthy: list[ProcessPoolExecutor], seconds: float, has_frozen: bool) -> list[Request]:
+def run_round(server: Kvkeepd, healthy: list[ProcessPoolExecutor], seconds: float, put_mib: int) -> list[Request]:
+    """`put_mib` is the size of each frozen put, or 0 for a round without frozen engines."""
     shared = [random.randbytes(8).hex() for _ in range(ENGINES)]
     with ExitStack() as stack:
-        if has_frozen:
+        if put_mib:
+            victim = [sys.executable, __file__, "--put-mib", put_mib, "--victim"]
             engines = [
-                stack.enter_context(Process(sys.executable, __file__, "--victim", endpoint, name, ready="\n")).start()
+                stack.enter_context(Process(*victim, endpoint, name, ready="\n")).start()
                 for endpoint, name in zip([server.endpoint, server.address] * 2, shared, strict=True)
             ]
             shared = [freeze_in_put(engine, server) for engine in engines]
@@ -116,7 +119,7 @@ def run_round(server: Kvkeepd, healthy: list[ProcessPoolExecutor], seconds: floa
         start = time.monotonic()
         running = [pool.submit(serve_requests, *way, shared, start, seconds) for pool, way in zip(healthy, ways)]
         requests = [request for engine in running for request in engine.result()]
-        if has_frozen:
+        if put_mib:
             print(f"the frozen engines still hold {held_bytes(server) / MIB:.0f} MiB", file=sys.stderr)
     eventually(lambda: held_bytes(server) == 0, what="the killed engines hold nothing", every=0.2)
     return requests
@@ -143,21 +146,28 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=4, help="of each kind (default: 4)")
     parser.add_argument("--seconds", type=float, default=10, help="of a round (default: 10)")
+    parser.add_argument(
+        "--put-mib", type=int, default=TENANT_SHARE_MIB // ENGINES, help="of each frozen put (default: %(default)s)"
+    )
     parser.add_argument("--victim", nargs=2, help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.victim:
-        put_forever(*options.victim)
+        endpoint, name = options.victim
+        put_forever(endpoint, name, MODEL.blocks_in(options.put_mib * MIB))
     if options.seconds <= EARLY_SECONDS:
         parser.error(f"--seconds must be more than {EARLY_SECONDS}")
+    if MODEL.blocks_in(options.put_mib * MIB) < SHARED_BLOCKS:
+        parser.error(f"--put-mib must be at least {SHARED_BLOCKS * MODEL.part_bytes // MIB}")
     with ExitStack() as stack:
         server = stack.enter_context(Kvkeepd("--listen", "127.0.0.1:0", *sizes(str(DRAM_BYTES), None))).start()
         spawn = multiprocessing.get_context("spawn")
         healthy = [stack.enter_context(ProcessPoolExecutor(1, spawn)) for _ in range(ENGINES)]
-        for number in range(DRAM_BYTES // (FROZEN_BLOCKS * MODEL.part_bytes) + 1):
-            connect(server.endpoint).put_from(Prefix(str(number), FROZEN_BLOCKS).keys, buffers(FROZEN_BLOCKS, True))
-        run_round(server, healthy, 2, has_frozen=False)
+        filler = buffers(MODEL.blocks_in(16 * MIB), True)
+        for number in range(DRAM_BYTES // (16 * MIB)):
+            connect(server.endpoint).put_from(Prefix(str(number), len(filler)).keys, filler)
+        run_round(server, healthy, 2, put_mib=0)
         rounds = [
-            [run_round(server, healthy, options.seconds, has_frozen) for has_frozen in (False, True)]
+            [run_round(server, healthy, options.seconds, put_mib) for put_mib in (0, options.put_mib)]
             for _ in range(options.rounds)
         ]
     columns = "".join(f"{f'{name}: alone':>18}{'frozen':>8}{'ratio':>7}" for name in ("requests/s", "p99 ms"))

@@ -15,6 +15,8 @@ HEALTHY_SECONDS = 20
 """The deadline of healthy clients, which only a call that waits for a frozen one can reach."""
 PATIENT_SECONDS = 120
 """That of a victim which does not give up. It outlasts the seed, so that it frees nothing."""
+OVERSLEPT_SECONDS = 0.5
+"""This deadline tends to pass while the reply waits for a frozen victim."""
 PAUSE_SECONDS = 0.3
 HOT_PREFIXES = 4
 RETENTIONS = ["cached", "cached", "cached", "keep", "keep", "durable"]
@@ -36,7 +38,7 @@ class Actor(ABC):
     """Obeys these commands between two rounds, and answers each when it is done:
 
     | `store`, prefix | stores a prefix with `keep`, and loads it |
-    | `trap`, kind, prefix | begins a patient call of that kind, but first answers and waits for any further message |
+    | `trap`, kind, prefix | begins a call of that kind, but first answers and waits for any further message |
     | `rest` | makes no more calls, but stays connected |
     """
 
@@ -120,6 +122,7 @@ class Actor(ABC):
         if self.role.is_healthy:
             return Patience(HEALTHY_SECONDS)
         if self._is_trapped:
-            return Patience(PATIENT_SECONDS)
+            is_overslept = self.draw.random() < 0.3
+            return Patience(OVERSLEPT_SECONDS if is_overslept else PATIENT_SECONDS)
         brief = math.exp(self.draw.uniform(math.log(0.001), math.log(0.03)))
         return self.draw.choice([Patience(PATIENT_SECONDS), Patience(brief), Patience(PATIENT_SECONDS, brief / 4)])

@@ -25,7 +25,7 @@ DISK_SPEEDS = [4 * MIB, 8 * MIB, 32 * MIB]
 TRAPS = {
     "engine": ["put", "put", "put", "put", "get", "lookup", None],
     "stock": ["put", "put", "put", "put", "get", None],
-    "writer": ["put", "save", "save", None],
+    "writer": ["put", "save", "save", "restore", None],
 }
 """The call in which a victim is frozen. None stands for any moment."""
 TRAP_BYTES = [MIB // 2, 2 * MIB, 2 * MIB, 3 * MIB]

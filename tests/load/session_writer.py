@@ -26,7 +26,8 @@ class SessionWriter(Engine):
         self.rounds += 1
         conversation, turn = divmod(self.rounds, TURNS)
         blocks = self.model.blocks_in(ORDINARY_BYTES[turn])
-        self.converse(Prefix(f"{self.role.seed}-{self.role.client}-chat-{conversation}", blocks), turn + 1)
+        prefix = Prefix(f"{self.role.seed}-{self.role.client}-chat-{conversation}", blocks)
+        self.converse(prefix, self.draw.choice(["tokens", "restore"]), turn + 1)
 
     def _attempt(self, kind: str, session: str, tokens: int, action: Callable[[kvkeep.Call, Call], T]) -> T | None:
         context = kvkeep.Call(deadline=self.patience().deadline)
@@ -37,7 +38,8 @@ class SessionWriter(Engine):
                 call.fail(error.kind, error)
         return None
 
-    def converse(self, prefix: Prefix, turns: int = 1) -> None:
+    def converse(self, prefix: Prefix, check: str, turns: int = 1) -> None:
+        """`check` is the call that follows the save."""
         self.store(prefix, "keep")
         sessions = self.namespace.sessions
         session = prefix.name
@@ -65,11 +67,10 @@ class SessionWriter(Engine):
                 call.fail("missing_blocks", restored.missing)
 
         if self._attempt("save", session, len(ids), save):
-            kind, action = self.draw.choice([("tokens", read), ("restore", restore)])
-            self._attempt(kind, session, len(ids), action)
+            self._attempt(check, session, len(ids), read if check == "tokens" else restore)
 
     def begin(self, kind: str, prefix: Prefix) -> None:
-        if kind == "save":
-            self.converse(prefix)
+        if kind in ("save", "restore"):
+            self.converse(prefix, check="restore")
         else:
             super().begin(kind, prefix)

@@ -10,6 +10,7 @@
 //!
 //! A writer without progress for `limits.stall_ms` has stalled. Its reservations stay valid, but move to an account of their own, so
 //! that the other clients can reserve as much as before. If that account has no room for them, they end once another put lacks memory.
+//! Moving costs the writer nothing, so while a put lacks memory, a much shorter pause is enough for that.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -30,6 +31,8 @@ use super::Caller;
 use super::client_shares::{ClientShares, subtract};
 use super::writer::{Writer, WriterId};
 
+/// A writer has paused after one of this many equal shares of the time after which it has stalled.
+const PAUSES_PER_STALL: u32 = 32;
 /// The memory that a reservation takes outside of its slot, without token ids.
 const HEAP_BYTES: u64 = 640;
 /// Reservations that use up `limits.max_reserved_bytes` take at most this much memory outside of their slots.
@@ -268,7 +271,7 @@ impl<S> Reservations<S> {
             self.replaceable.insert((part, caller.instance, writer.request.clone()), id);
         }
         let ends = lifetime.end;
-        let due = ends.min(lifetime.start.after(self.stall_after));
+        let due = ends.min(lifetime.start.after(self.stall_after / PAUSES_PER_STALL));
         self.by_due.insert((due, id));
         self.by_writer.insert((caller.instance, writer.id, id));
         let state = ReservationState::Idle(Box::new(reservation));
@@ -412,30 +415,33 @@ impl<S> Reservations<S> {
         ended
     }
 
-    /// Sets a reservation aside if its writer has stalled. Returns when to look again, or `None` if it must end.
+    /// Sets a reservation aside if its writer makes no progress. Returns when to look again, or `None` if it must end.
     fn review(&mut self, id: ReservationId, now: Instant) -> Option<Instant> {
         let entry = self.entries.get_mut(&id).filter(|entry| entry.ends > now)?;
-        let stalls = entry.writer.last_progress(now).after(self.stall_after);
-        if stalls > now {
-            return Some(stalls);
-        }
         let ReservationEntry { part, weight, ends, .. } = *entry;
         let Writer { caller, quota, .. } = *entry.writer;
+        let last_progress = entry.writer.last_progress(now);
+        let pause = self.stall_after / PAUSES_PER_STALL;
+        let stalls = last_progress.after(self.stall_after);
+        let is_needed = self.shortage.is_some_and(|at| now.since(at) <= 2 * self.stall_after);
         // These bytes still count for the quota, half of which remains for the tenant's other clients.
-        let fits_quota = quota.is_none_or(|quota| self.stalled.of_tenant(caller.tenant) + weight <= quota / 2);
-        let fits = fits_quota && self.stalled.has_room(caller, weight);
-        if fits {
+        let fits = || {
+            quota.is_none_or(|quota| self.stalled.of_tenant(caller.tenant) + weight <= quota / 2)
+                && self.stalled.has_room(caller, weight)
+        };
+        if !entry.is_set_aside && (stalls <= now || is_needed && now.since(last_progress) >= pause) && fits() {
             entry.is_set_aside = true;
             self.stalled_bytes += u64::from(entry.len);
             self.running.give_back(caller, weight);
             self.stalled.take(caller, weight);
         }
-        self.let_others_write(&part, id);
-        if fits {
-            return Some(ends);
+        let next = if entry.is_set_aside { ends } else { now.after(pause.max(Duration::from_millis(1))) };
+        if stalls > now {
+            return Some(next.min(stalls));
         }
-        let is_needed = self.shortage.is_some_and(|at| now.since(at) <= 2 * self.stall_after);
-        (!is_needed).then(|| now.after((self.stall_after / 8).max(super::types::TICK)))
+        let must_end = is_needed && !entry.is_set_aside;
+        self.let_others_write(&part, id);
+        (!must_end).then_some(next)
     }
 }
 

@@ -274,6 +274,18 @@ fn stalled_writers_leave_the_limit_to_others_and_end_only_if_their_memory_is_nee
 }
 
 #[test]
+fn a_short_pause_is_enough_to_make_room_for_a_put_that_lacks_memory() {
+    let mut reservations = Reservations::new(LEN.into(), LEN.into(), STALL);
+    assert!(reserve_and_stall(&mut reservations, 1, 1, Instant(0)));
+    reservations.expire(Instant(50), 9);
+    assert!(!reserve_and_stall(&mut reservations, 2, 2, Instant(50)));
+    reservations.note_shortage(Instant(50));
+    assert_eq!(reservations.expire(Instant(100), 9), 0);
+    assert!(reserve_and_stall(&mut reservations, 2, 2, Instant(100)));
+    assert_eq!(reservations.expire(Instant(999), 9), 0, "only a stall ends a reservation");
+}
+
+#[test]
 fn a_writer_that_makes_progress_or_waits_for_the_server_has_not_stalled() {
     let mut reservations = Reservations::new(1 << 20, 1 << 20, STALL);
     let reservation = reservation(ONE, TENANT, part(), ());

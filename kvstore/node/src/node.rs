@@ -14,6 +14,7 @@ use kvkeep_store::clock_record::ClockRecord;
 use kvkeep_store::namespaces::Views;
 use kvkeep_store::recovery::{self, Background};
 
+use crate::api::grants::Grants;
 use crate::api::idle_sessions::IdleSessions;
 use crate::api::list_turns::ListTurns;
 use crate::api::members::MembersApi;
@@ -26,7 +27,6 @@ use crate::catalogue::{Registry, refuse_orphans, stored_cluster_id};
 use crate::clients::Clients;
 use crate::clients::auth::Authenticator;
 use crate::clients::connection::Instances;
-use crate::clients::grants::Grants;
 use crate::cluster::{Cluster, ClusterMember, ClusterTransport, joined, recovered_cluster};
 use crate::config::{Config, PolicyClock};
 use crate::read::ReadPath;

@@ -22,8 +22,8 @@ use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use tokio::net::TcpStream;
 use tokio_rustls::rustls;
 
-use super::leftovers::{Leftovers, PendingRelease};
 use super::movable::MovableSocket;
+use super::pending_release::{PendingRelease, ReleaseQueue};
 use super::tcp_options::TcpOptions;
 use crate::config::ClientConfig;
 use crate::connection::{self, Greeting};
@@ -69,7 +69,7 @@ pub(crate) struct Conn {
     /// Bytes of payload in its current turn.
     turn_bytes: usize,
     /// Set if the connection belongs to a pool.
-    pub(super) leftovers: Option<Arc<Leftovers>>,
+    pub(super) leftovers: Option<Arc<dyn ReleaseQueue>>,
     /// Reports the call that can get leases or reservations, if the connection is closed before it is given back.
     pub(super) abandonment: Option<PendingRelease>,
     /// The releases that were sent since the last answer. The server stops reading once it cannot reply.
@@ -200,8 +200,8 @@ impl Conn {
             abandoned_calls: vec![v1::AbandonedCall { connection_id, call }],
             ..Default::default()
         };
-        let leftovers = self.leftovers.clone().filter(|_| connection_id != 0);
-        if let Some(earlier) = self.abandonment.replace(PendingRelease { leftovers, request }) {
+        let queue = self.leftovers.clone().filter(|_| connection_id != 0);
+        if let Some(earlier) = self.abandonment.replace(PendingRelease { queue, request }) {
             earlier.settle();
         }
         call

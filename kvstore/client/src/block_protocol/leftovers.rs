@@ -7,14 +7,15 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use kvkeep_proto::v1;
+use kvkeep_proto::v1::envelope::Message;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
 use super::conn::{Address, Conn};
+use super::pending_release::ReleaseQueue;
 use crate::config::ClientConfig;
 use crate::error::Result;
 use crate::process::lock;
-use crate::transport::BlockRequest as _;
 
 /// Most leases, reservations, requests and calls that wait. Further ones end by themselves.
 const MAX_WAITING: usize = 65_536;
@@ -58,25 +59,6 @@ impl Leftovers {
         Arc::new(Self { address, server_epoch, config, client, runtime: Handle::current(), waiting: Mutex::default() })
     }
 
-    pub(super) fn add(self: &Arc<Self>, more: v1::ReleaseRequest) {
-        if count(&more) == 0 {
-            return;
-        }
-        let mut waiting = lock(&self.waiting);
-        let Some(known) = &mut *waiting else {
-            *waiting = Some(more);
-            drop(waiting);
-            self.runtime.spawn(Arc::clone(self).keep_trying());
-            return;
-        };
-        if count(known) < MAX_WAITING {
-            known.lease_ids.extend(more.lease_ids);
-            known.reservation_ids.extend(more.reservation_ids);
-            known.request_ids.extend(more.request_ids);
-            known.abandoned_calls.extend(more.abandoned_calls);
-        }
-    }
-
     async fn keep_trying(self: Arc<Self>) {
         let until = Instant::now() + MAX_OUTAGE;
         let mut pause = MIN_PAUSE;
@@ -100,7 +82,7 @@ impl Leftovers {
                 let Some(all) = &*waiting else { return Ok(()) };
                 first(all, conn.hello.limits.max_batch_keys)
             };
-            match conn.call(v1::ReleaseRequest::METHOD, request.clone().pack()).await {
+            match conn.call("release", Message::Release(request.clone())).await {
                 Err(error) if error.is_unreachable() || error.is_throttled() => return Err(error),
                 // Any other refusal would be repeated.
                 _ => {}
@@ -115,23 +97,23 @@ impl Leftovers {
     }
 }
 
-/// A release that the server has not answered. If this value is dropped, the release is repeated in the background.
-pub(crate) struct PendingRelease {
-    pub(super) leftovers: Option<Arc<Leftovers>>,
-    pub(super) request: v1::ReleaseRequest,
-}
-
-impl PendingRelease {
-    /// Notes that the release is not needed any more.
-    pub(crate) fn settle(mut self) {
-        self.leftovers = None;
-    }
-}
-
-impl Drop for PendingRelease {
-    fn drop(&mut self) {
-        if let Some(leftovers) = &self.leftovers {
-            leftovers.add(std::mem::take(&mut self.request));
+impl ReleaseQueue for Leftovers {
+    fn add(self: Arc<Self>, more: v1::ReleaseRequest) {
+        if count(&more) == 0 {
+            return;
+        }
+        let mut waiting = lock(&self.waiting);
+        let Some(known) = &mut *waiting else {
+            *waiting = Some(more);
+            drop(waiting);
+            self.runtime.spawn(Arc::clone(self).keep_trying());
+            return;
+        };
+        if count(known) < MAX_WAITING {
+            known.lease_ids.extend(more.lease_ids);
+            known.reservation_ids.extend(more.reservation_ids);
+            known.request_ids.extend(more.request_ids);
+            known.abandoned_calls.extend(more.abandoned_calls);
         }
     }
 }

@@ -20,8 +20,9 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use super::breaker::{Breaker, BreakerState};
 use super::conn::{Address, Conn};
 use super::faults::Fault;
-use super::leftovers::{Leftovers, PendingRelease};
+use super::leftovers::Leftovers;
 use super::movable::MovableSocket;
+use super::pending_release::{PendingRelease, ReleaseQueue};
 use super::tcp_options::TcpOptions;
 use super::threads::TcpThreads;
 use crate::config::ClientConfig;
@@ -109,7 +110,7 @@ impl Pool {
         let mut known = self.leftovers.lock();
         known.take_if(|known| known.address != address || known.server_epoch != hello.server_epoch);
         let new = || Leftovers::new(address, hello.server_epoch, config, Arc::downgrade(&self.alive));
-        conn.leftovers = Some(Arc::clone(known.get_or_insert_with(new)));
+        conn.leftovers = Some(Arc::<Leftovers>::clone(known.get_or_insert_with(new)));
         Ok((PooledConnection { pool: self, conn: Some(conn), change, _permit: permit }, Some(hello)))
     }
 
@@ -122,7 +123,8 @@ impl Pool {
             abandoned_calls: release.abandoned_calls.clone(),
             ..Default::default()
         };
-        PendingRelease { leftovers: self.leftovers.lock().clone(), request }
+        let queue = self.leftovers.lock().clone().map(|queue| -> Arc<dyn ReleaseQueue> { queue });
+        PendingRelease { queue, request }
     }
 
     /// Waits until a stripe may occupy a connection.

@@ -8,7 +8,7 @@ use kvkeep_core::{MissReason, Tier};
 use kvkeep_proto::v1;
 use kvkeep_wire::sessions::revision_from_proto;
 
-use crate::block_protocol::leftovers::PendingRelease;
+use crate::block_protocol::pending_release::PendingRelease;
 use crate::call::Call;
 use crate::connection::sessions;
 use crate::convert;

@@ -17,8 +17,8 @@ use kvkeep_wire::convert;
 use kvkeep_wire::mapped_table::{self, Record, RecordPlace};
 
 use super::call_meter::{CallMeter, FoundKeys};
+use super::grants::PendingLease;
 use super::{Api, ApiCall, KeyBatch, check_keys, digests_from_proto, within};
-use crate::clients::grants::PendingLease;
 use crate::read::{FoundPrefix, FurtherBlocks};
 use crate::tasks::cut_short;
 use crate::telemetry::by_tier::ByTier;

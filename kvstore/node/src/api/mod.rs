@@ -4,6 +4,7 @@
 //!
 //! This file has what the requests share: caller, deadline and limits. Then read [`hello`] -> [`roles`] (who can call what) ->
 //! [`lookup`] (with leases and prefetch) -> [`get`] (measured by `load_meter`) -> [`put`] (reserve and commit), which belong to [`Api`].
+//! `grants` ends the leases and reservations of a call whose reply does not reach its client.
 //!
 //! | part | files |
 //! |---|---|
@@ -22,6 +23,7 @@ mod fsck;
 mod fsck_runs;
 mod gauges;
 pub mod get;
+pub(crate) mod grants;
 pub mod hello;
 pub(crate) mod idle_sessions;
 mod inspect;
@@ -58,8 +60,6 @@ use crate::catalogue::Registry;
 use crate::catalogue::namespaces::Namespaces;
 use crate::clients::Clients;
 use crate::clients::connection::{ClientHello, Via};
-use crate::clients::grants::{CallGrants, Grants};
-use crate::clients::last_replies::LastReplies;
 use crate::clients::memory::CallMemory;
 use crate::cluster::ClusterMember;
 use crate::config::Config;
@@ -69,6 +69,8 @@ use crate::sessions::Sessions;
 use crate::tasks::cut_short;
 use crate::telemetry::Telemetry;
 use crate::telemetry::traces::CallSpan;
+use grants::last_replies::LastReplies;
+use grants::{CallGrants, Grants};
 use hello::Endpoints;
 
 pub(crate) use archive::ArchiveApi;

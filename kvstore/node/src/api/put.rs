@@ -15,8 +15,8 @@ use kvkeep_store::writer::Rivalry;
 use kvkeep_wire::convert;
 
 use super::call_meter::CallMeter;
+use super::grants::PutGrant;
 use super::{Api, ApiCall, finish, narrow};
-use crate::clients::grants::PutGrant;
 use crate::telemetry::traces::CallSpan;
 
 /// The calls that a put is made of.

@@ -4,24 +4,19 @@
 //! `regions` their memory. `read_budget`
 //! limits what gets hold of the DRAM tier, `memory` what calls need beside it, and `admission` refuses work while the node is overloaded. `audit`
 //! logs what operators do, `reload` reads changed tokens and certificates again, and `idle` notices when all clients have left.
-//! `grants` and `last_replies` end what a call has taken if its reply does not reach the client, and `unfinished_puts` what the
-//! puts of a dead process have left.
 
 pub(crate) mod admission;
 pub(crate) mod audit;
 pub(crate) mod auth;
 pub mod callers;
 pub mod connection;
-pub(crate) mod grants;
 pub(crate) mod idle;
-pub(crate) mod last_replies;
 pub(crate) mod memory;
 pub(crate) mod old_clients;
 pub(crate) mod read_budget;
 pub(crate) mod regions;
 pub(crate) mod reload;
 pub(crate) mod shares;
-pub(crate) mod unfinished_puts;
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;

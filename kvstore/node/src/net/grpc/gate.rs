@@ -22,10 +22,10 @@ use super::replies::ChargedReplies;
 use super::requests;
 use super::rights::{ArrivedCall, refusal};
 use crate::api::Api;
+use crate::api::grants::confirm_when_sent;
 use crate::clients::auth::unauthenticated;
 use crate::clients::callers::TokenUse;
 use crate::clients::connection::{Connection, HELLO_TIMEOUT};
-use crate::clients::grants::confirm_when_sent;
 use crate::clients::memory::{CallMemory, Payer};
 use crate::net::listener::MAX_UNAUTHENTICATED_BYTES;
 

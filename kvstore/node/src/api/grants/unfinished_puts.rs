@@ -12,7 +12,7 @@ use kvkeep_store::BlockStore;
 use kvkeep_store::writer::abandon_if_stalled;
 use parking_lot::Mutex;
 
-use super::grants::PutGrant;
+use super::PutGrant;
 
 /// Number of reserves that a connection remembers. What older ones have left ends when its time is up.
 const MAX_PUTS: usize = 256;

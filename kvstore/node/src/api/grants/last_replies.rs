@@ -1,4 +1,4 @@
-//! Decides whether the client of the block protocol has received the [grants](super::grants) of a reply.
+//! Decides whether the client of the block protocol has received the [grants](super) of a reply.
 //!
 //! A reply that was sent can still come too late, or be lost with its connection, and only the client knows that. So each connection
 //! remembers the grants of its last reply until the next request proves their receipt. A client that gives up on a call closes that
@@ -11,7 +11,7 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 
-use super::grants::CallGrants;
+use super::CallGrants;
 
 /// Number of closed connections whose last grants are remembered.
 const MAX_CLOSED: usize = 4096;

@@ -4,10 +4,14 @@
 //! lookup, lease, reserve, restore ──> CallGrants ──┬── confirmed: they are the client's
 //!                                                  └── dropped before that: they end
 //! ```
-//! gRPC confirms them when it sends the reply on a stream that is still open, and the block protocol as [`super::last_replies`] describes.
+//! gRPC confirms them when it sends the reply on a stream that is still open, and the block protocol as [`last_replies`] describes.
+//! [`unfinished_puts`] covers a client that dies after the reply.
 //!
 //! Calls with the same request id share a lease. It ends only if none of them is confirmed, because another call may be reading its
 //! blocks in place.
+
+pub mod last_replies;
+pub mod unfinished_puts;
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -329,7 +329,7 @@ fn values_that_are_not_understood_are_refused() {
         // No other value refers to a namespace or a quota, so the state is valid without it. Tenants have namespaces here.
         assert_eq!(load(&bad).is_ok(), matches!(state[at].0[0], b'n' | b'q'), "{at}");
         let spoils: [Spoil; 5] = [
-            |_, value| value[0] = 3,
+            |_, value| value[0] = 4,
             |_, value| value.clear(),
             |_, value| value[1] = 0xff,
             |key, _| key[0] = b'x',

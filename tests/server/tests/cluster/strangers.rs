@@ -222,6 +222,15 @@ async fn a_quota_is_refused_while_an_old_node_is_connected_and_else_reaches_all_
     })
     .await;
     assert!(error.contains("older version") && error.contains("node=9"), "{error}");
+    let error = eventually("the removal of a tenant is refused too", async || {
+        let mut connection = connect(&argument(&cluster.nodes[0], "--nodes-listen")).await;
+        connection.call(Message::NodeHello(old.clone())).await.unwrap();
+        // The rules refuse this tenant in any case, so the attempts change nothing.
+        let error = first.remove_tenant("default", &call).await.unwrap_err().to_string();
+        if error.contains("older version") { Ok(error) } else { Err(error) }
+    })
+    .await;
+    assert!(error.contains("node=9"), "{error}");
 }
 
 /// The messages between nodes are protocol errors for clients, also on the port for nodes.

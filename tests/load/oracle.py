@@ -40,6 +40,12 @@ class Oracle:
 
     def excuse(self, call: Call, calls: list[Call]) -> str | None:
         """Returns why this call was allowed to fail."""
+        if excuse := self._excuse(call, calls, grace=0):
+            return excuse
+        excuse = self._excuse(call, calls, GRACE_SECONDS)
+        return excuse and f"{excuse} (just after a freeze)"
+
+    def _excuse(self, call: Call, calls: list[Call], grace: float) -> str | None:
         role = self._roles[call.actor]
         if (
             call.kind == "put"
@@ -47,10 +53,10 @@ class Oracle:
             and (role.program != "stock" or call.outcome != "throttled")
         ):
             return None
-        for running in self._loads(call, calls):
+        for running in self._loads(call, calls, grace):
             puts = [each for each in running if each.kind == "put"]
             if call.outcome == "in_progress" and sum(self._is_same_prefix(call, put) for put in puts) > 1:
-                return "in_progress beside a running writer"
+                return "in_progress beside another writer"
             if call.outcome != "throttled":
                 continue
             if "max_reserved_bytes" in call.details:
@@ -62,20 +68,19 @@ class Oracle:
                 return "throttled at max_transfers"
         return None
 
-    def _loads(self, call: Call, calls: list[Call]) -> Iterator[list[Call]]:
+    def _loads(self, call: Call, calls: list[Call], grace: float) -> Iterator[list[Call]]:
         """Yields the transfers of running clients at each moment at which they may have been most."""
         first = max(call.began, call.ended - REPLY_SECONDS)
         node = self._roles[call.actor].node
         nearby = [each for each in calls if self._roles[each.actor].node == node and each.kind in ("get", "put")]
         rises = [each.began for each in nearby] + [absence.ended for absence in self.absences]
         for moment in [first, *(moment for moment in rises if first < moment <= call.ended)]:
-            yield [each for each in nearby if self._is_running(each, moment)]
+            yield [each for each in nearby if self._is_running(each, moment, grace)]
 
-    def _is_running(self, call: Call, moment: float) -> bool:
+    def _is_running(self, call: Call, moment: float, grace: float) -> bool:
         ended = call.ended + (0 if call.outcome in (OK, "throttled", "in_progress") else WIND_DOWN_SECONDS)
         is_absent = any(
-            absence.actor == call.actor and absence.began + GRACE_SECONDS < moment < absence.ended
-            for absence in self.absences
+            absence.actor == call.actor and absence.began + grace < moment < absence.ended for absence in self.absences
         )
         return call.began <= moment <= ended and not is_absent
 

@@ -94,7 +94,7 @@ pub struct LimitsSection {
     pub max_envelope_bytes: u32,
     /// Maximum memory for the requests and replies of all running calls, beside the DRAM tier, at least 32MiB. Each tenant and each
     /// connection gets at most 3/4 of what the others leave. Further calls wait for a while or fail with `throttled`, and a call that
-    /// needs more than 1/6 of it can fail with `too_large`.
+    /// needs more than 1/7 of it can fail with `too_large`.
     pub max_call_memory_bytes: ByteSize,
 }
 
@@ -134,7 +134,7 @@ impl Default for LimitsSection {
             max_mapped_bytes: ByteSize(0),
             max_calls_per_connection: 64,
             max_envelope_bytes: 16 << 20,
-            max_call_memory_bytes: ByteSize::mib(320),
+            max_call_memory_bytes: ByteSize::mib(384),
         }
     }
 }

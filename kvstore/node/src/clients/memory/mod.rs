@@ -80,7 +80,7 @@ pub struct MemoryCharge {
 
 impl MemoryBudget {
     pub fn new(max_bytes: u64) -> Arc<Self> {
-        let ledgers = [1, 11, 8].map(|twentieths| PoolLedger::new(max_bytes / 20 * twentieths));
+        let ledgers = [1, 12, 7].map(|twentieths| PoolLedger::new(max_bytes / 20 * twentieths));
         let pools = Mutex::new(MemoryPools { ledgers, waiting: Vec::new() });
         let stalls = StalledClients::new(max_bytes);
         Arc::new(Self { max_bytes, pools, stalls, unsent_reply_bytes: AtomicU64::new(0) })

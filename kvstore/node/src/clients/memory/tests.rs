@@ -43,7 +43,7 @@ async fn a_greedy_client_leaves_memory_to_its_tenant_and_a_greedy_tenant_to_the_
     let budget = MemoryBudget::new(320 * MIB);
     let greedy = || TestClient::of(&budget, tenant(1)).take_all(MIB);
     let held: Vec<_> = (0..20).map(|_| greedy()).collect();
-    assert_eq!((held[0].len(), held[1].len(), held[19].len()), (98, 25, 0));
+    assert_eq!((held[0].len(), held[1].len(), held[19].len()), (107, 27, 0));
     assert!(TestClient::of(&budget, tenant(2)).take(17 * MIB).is_some());
     drop(held);
     assert_eq!(budget.used_bytes(), 0);

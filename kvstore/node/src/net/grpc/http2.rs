@@ -28,7 +28,7 @@ use crate::net::listener::Accepted;
 
 /// Largest HTTP/2 frame that the server accepts, in bytes. With the default of gRPC, each 16 KiB need a system call. With much more,
 /// each connection would keep a large buffer.
-const MAX_FRAME_BYTES: u32 = 128 << 10;
+const MAX_FRAME_BYTES: u32 = 256 << 10;
 /// Maximum number of concurrent calls on one connection.
 const MAX_STREAMS_PER_CONNECTION: u32 = 256;
 /// Time to answer a ping. After it, the connection is closed.

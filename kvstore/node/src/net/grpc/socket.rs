@@ -19,7 +19,7 @@ const MAX_GATHERED_BYTES: usize = 128 << 10;
 /// Larger writes are not copied.
 const MAX_COPIED_BYTES: usize = 32 << 10;
 /// A turn stops reading after this many bytes.
-const TURN_BYTES: usize = 256 << 10;
+const TURN_BYTES: usize = 1 << 20;
 
 /// A socket whose clones share one stream.
 pub struct TurnSocket<S>(Arc<Mutex<TurnState<S>>>);

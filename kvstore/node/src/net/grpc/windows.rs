@@ -10,10 +10,10 @@ use parking_lot::Mutex;
 
 use crate::clients::memory::{CallMemory, MemoryCharge};
 
-/// The window of one stream, in bytes.
-pub const STREAM_WINDOW_BYTES: u32 = 1 << 20;
+/// The window of one stream, in bytes. With less, a put costs more CPU time, and with more, the puts of 64 ranks exceed a tenant's share.
+pub const STREAM_WINDOW_BYTES: u32 = 1536 << 10;
 /// The window of a connection, in bytes.
-pub const CONNECTION_WINDOW_BYTES: u32 = 32 << 20;
+pub const CONNECTION_WINDOW_BYTES: u32 = 20 * STREAM_WINDOW_BYTES;
 
 /// The uploads of one connection.
 #[derive(Clone, Default)]

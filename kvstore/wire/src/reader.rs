@@ -20,12 +20,20 @@ const READ_BYTES: usize = 256 << 10;
 const REQUEST_BYTES: usize = 4096;
 /// Buffer size for payload that is skipped.
 const SKIP_BYTES: usize = 64 << 10;
+/// A larger buffer is freed after its frame.
+pub const MAX_KEPT_BYTES: usize = 64 << 10;
+/// The first byte of an envelope that begins with the number of its call.
+const CALL_TAG: u8 = 1 << 3;
+/// That byte and the longest number.
+const CALL_FIELD_BYTES: usize = 11;
 
 /// Reads frames.
 pub struct FrameReader {
     half: ReadHalf,
     /// Bytes that were read but not used yet.
     buffer: BytesMut,
+    /// The buffer is larger than [`MAX_KEPT_BYTES`].
+    has_grown: bool,
     /// Some frames of this connection have a payload.
     has_payloads: bool,
     /// Bytes that bypass TLS after the next envelope.
@@ -40,7 +48,15 @@ pub struct FrameReader {
 impl FrameReader {
     /// Reads from this stream.
     pub fn new(half: ReadHalf) -> Self {
-        Self { half, buffer: BytesMut::new(), has_payloads: false, plain_payload: 0, timeout: None, peer: None }
+        Self {
+            half,
+            buffer: BytesMut::new(),
+            has_grown: false,
+            has_payloads: false,
+            plain_payload: 0,
+            timeout: None,
+            peer: None,
+        }
     }
 
     /// Reads at most `len` more bytes from the kernel. `false`: the stream has ended. Nothing is lost if the future is dropped
@@ -57,6 +73,7 @@ impl FrameReader {
     /// # Errors
     /// `UnexpectedEof` if the stream ends within the lengths, `TimedOut` after the timeout.
     pub async fn head(&mut self) -> io::Result<Option<Head>> {
+        self.shrink();
         loop {
             if let Some(bytes) = self.buffer.first_chunk::<HEAD_BYTES>() {
                 let mut head = Head::parse(*bytes);
@@ -77,6 +94,12 @@ impl FrameReader {
         }
     }
 
+    fn shrink(&mut self) {
+        if std::mem::take(&mut self.has_grown) {
+            self.buffer = BytesMut::from(&self.buffer[..]);
+        }
+    }
+
     /// Whether a frame has begun to arrive.
     pub fn has_begun(&self) -> bool {
         !self.buffer.is_empty()
@@ -90,14 +113,44 @@ impl FrameReader {
         self.read_ahead(len).await?;
         // Frozen bytes let keys and other fields of the message share this memory instead of copying it.
         let bytes = self.buffer.split_to(len).freeze();
+        self.expect_payload()?;
+        Envelope::decode(bytes)
+            .map_err(|_| io::Error::new(io::ErrorKind::InvalidData, "the received bytes are not an envelope"))
+    }
+
+    /// Reads the envelope of `len` bytes, and leaves it for [`Self::envelope`] or [`Self::skip_envelope`].
+    ///
+    /// # Errors
+    /// As [`Self::payload`].
+    pub async fn peek_envelope(&mut self, len: usize) -> io::Result<&[u8]> {
+        self.read_ahead(len).await?;
+        Ok(&self.buffer[..len])
+    }
+
+    /// Discards the envelope of `len` bytes without buffering it. Returns the number of its call, if that is its first field.
+    ///
+    /// # Errors
+    /// As [`Self::payload`].
+    pub async fn skip_envelope(&mut self, len: usize) -> io::Result<Option<u64>> {
+        let call = match self.peek_envelope(len.min(CALL_FIELD_BYTES)).await?.split_first() {
+            Some((&CALL_TAG, mut number)) => prost::encoding::decode_varint(&mut number).ok(),
+            _ => None,
+        };
+        self.skip(len).await?;
+        self.shrink();
+        self.expect_payload()?;
+        Ok(call)
+    }
+
+    /// Prepares for the payload after an envelope, if it bypasses TLS.
+    fn expect_payload(&mut self) -> io::Result<()> {
         if let (ReadHalf::Mixed(half), len @ 1..) = (&mut self.half, std::mem::take(&mut self.plain_payload)) {
             if !self.buffer.is_empty() {
                 return Err(misplaced_payload());
             }
             half.expect_plain(len);
         }
-        Envelope::decode(bytes)
-            .map_err(|_| io::Error::new(io::ErrorKind::InvalidData, "the received bytes are not an envelope"))
+        Ok(())
     }
 
     /// Reads the next `len` bytes into the buffer of this reader. [`Self::payload`] copies them from there when their destination
@@ -106,6 +159,7 @@ impl FrameReader {
     /// # Errors
     /// As [`Self::payload`].
     pub async fn read_ahead(&mut self, len: usize) -> io::Result<()> {
+        self.has_grown |= len > MAX_KEPT_BYTES;
         self.buffer.reserve(len.saturating_sub(self.buffer.len()));
         while self.buffer.len() < len {
             if !self.fill(len - self.buffer.len()).await? {

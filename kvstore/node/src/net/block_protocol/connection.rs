@@ -23,12 +23,13 @@ use super::loan::{self, ReplyWithLoan};
 use super::payload::OpenWrites;
 use super::peer::{Peer, RunningCall, last_frame};
 use super::whole_put::WholePut;
-use super::{FRAME_TIMEOUT, MAX_FRAME, MAX_HELLO_BYTES, MAX_HELLOS, get_into, locate, payload, put_from};
+use super::{FRAME_TIMEOUT, MAX_FRAME, MAX_HELLO_BYTES, MAX_HELLOS, envelope, get_into, locate, payload, put_from};
 use crate::api::lookup::{MAX_INLINE_KEYS, block_count, mapped_to_proto};
 use crate::api::put::PutKind;
 use crate::api::roles::role_of;
 use crate::api::{Api, ApiCall, digests_from_proto};
 use crate::clients::connection::{ClientHello, Connection, Via};
+use crate::clients::memory::CallMemory;
 use crate::tasks::cut_short;
 
 /// Reads one connection.
@@ -121,8 +122,13 @@ impl ConnectionReader {
                 return Err(violation("a payload over limits.max_chunk_bytes"));
             }
             self.frames.timeout = Some(FRAME_TIMEOUT);
-            let envelope = self.frames.envelope(envelope).await?;
-            self.frame(envelope, payload).await?;
+            match tokio::time::timeout(MAX_FRAME, envelope::charge(&self.peer, &mut self.frames, envelope)).await?? {
+                Ok(memory) => {
+                    let envelope = self.frames.envelope(envelope).await?;
+                    self.frame(envelope, payload, &memory).await?;
+                }
+                Err(error) => tokio::time::timeout(MAX_FRAME, self.skip_frame(envelope, payload, error)).await??,
+            }
             if self.frames.has_descriptors() {
                 return Err(violation("a file descriptor without a request that needs it"));
             }
@@ -138,7 +144,16 @@ impl ConnectionReader {
         self.peer.answer(0, Err(error)).await;
     }
 
-    async fn frame(&mut self, envelope: Envelope, payload: usize) -> io::Result<()> {
+    /// Ends the call of a frame for which there is no memory.
+    async fn skip_frame(&mut self, envelope: usize, payload: usize, error: Error) -> io::Result<()> {
+        let call = self.frames.skip_envelope(envelope).await?;
+        self.frames.skip(payload).await?;
+        self.peer.answer(call.unwrap_or(0), Err(error)).await;
+        self.writes.end(call.ok_or_else(|| violation("a refused envelope that does not begin with its call"))?);
+        Ok(())
+    }
+
+    async fn frame(&mut self, envelope: Envelope, payload: usize, memory: &CallMemory) -> io::Result<()> {
         let Envelope { call, end, message, .. } = envelope;
         let message = message.ok_or_else(|| violation("an envelope without a message that this server knows"))?;
         if payload > 0 && !matches!(message, Message::Write(_) | Message::PutFrom(_)) {
@@ -182,7 +197,7 @@ impl ConnectionReader {
                 tokio::time::timeout(MAX_FRAME, frame).await??
             }
             Message::PutFrom(request) if payload > 0 => {
-                let frame = self.whole_put(&hello, call, request, payload);
+                let frame = self.whole_put(&hello, call, request, payload, memory);
                 tokio::time::timeout(MAX_FRAME, frame).await??.transpose()
             }
             Message::Cancel(cancel) => {
@@ -195,7 +210,7 @@ impl ConnectionReader {
                 let descriptor = self.frames.take_descriptor();
                 self.register_region(call, &hello, request, descriptor).err().map(Err)
             }
-            message => self.request(call, &hello, message).await.transpose(),
+            message => self.request(call, &hello, message, memory).await.transpose(),
         };
         if let Some(answer) = answer {
             self.peer.answer(call, answer).await;
@@ -210,10 +225,12 @@ impl ConnectionReader {
         number: u64,
         mut request: v1::PutFromRequest,
         payload: usize,
+        memory: &CallMemory,
     ) -> io::Result<Result<Option<Message>>> {
         let Self { peer, frames, .. } = self;
         let call = peer.api.call(hello, request.reserve.as_mut().and_then(|reserve| reserve.ctx.take()));
-        let opened = call.and_then(|call| Ok((peer.start_call(number, &call)?, call)));
+        let call = call.map(|call| ApiCall { memory: memory.clone(), ..call });
+        let opened = call.and_then(|call| Ok((peer.start_call(number, &call, memory)?, call)));
         let written = match opened {
             Ok((running, call)) => {
                 let put = WholePut::write(&peer.api, call, request, frames, payload).await?;
@@ -228,11 +245,19 @@ impl ConnectionReader {
     }
 
     /// Serves a request. `None`: a task answers it later.
-    async fn request(&self, number: u64, hello: &ClientHello, message: Message) -> Result<Option<Message>> {
+    async fn request(
+        &self,
+        number: u64,
+        hello: &ClientHello,
+        message: Message,
+        memory: &CallMemory,
+    ) -> Result<Option<Message>> {
         let api = self.peer.api.clone();
         let may_map = self.peer.connection.via.may_map(&api.config.auth);
-        let open = |ctx: &mut Option<CallContext>| api.call(hello, ctx.take());
-        let start = |call: &ApiCall| self.peer.start_call(number, call);
+        let open = |ctx: &mut Option<CallContext>| {
+            api.call(hello, ctx.take()).map(|call| ApiCall { memory: memory.clone(), ..call })
+        };
+        let start = |call: &ApiCall| self.peer.start_call(number, call, memory);
         // Short requests are served here, because a task would take longer than they do.
         match message {
             Message::Heartbeat(beat) => Ok(Some(Message::Heartbeat(beat))),
@@ -447,6 +472,7 @@ impl ConnectionReader {
 async fn end_call(peer: &Peer, running: RunningCall, answer: Result<ReplyWithLoan>) {
     let number = running.call;
     let grants = running.grants.clone();
+    let _memory = running.memory.clone();
     // The call must end before the client has the reply, because the client can then use its number again.
     drop(running);
     match (answer, grants) {

@@ -2,8 +2,8 @@
 //! way as those of gRPC, with the same checks, limits and errors.
 //!
 //! Read in this order: `peer` (sends replies, has the list of running calls) -> `connection` (reads frames, starts calls) ->
-//! `payload` and `whole_put` (get and put with the bytes on the connection) -> [`crate::clients::regions`], `into` and `from` (get and put
-//! with registered memory) -> [`accept`] (ports, TLS, and the protocol of a new connection).
+//! `envelope` (their memory) -> `payload` and `whole_put` (get and put with the bytes on the connection) -> [`crate::clients::regions`],
+//! `into` and `from` (get and put with registered memory) -> [`accept`] (ports, TLS, and the protocol of a new connection).
 //!
 //! ```text
 //! accept ─> connection: reads frames ─┬─ hello, cancel, release, touch, lease, short lookups, payload: served at once
@@ -14,6 +14,7 @@
 
 pub mod accept;
 pub(crate) mod connection;
+mod envelope;
 mod get_into;
 mod loan;
 mod locate;

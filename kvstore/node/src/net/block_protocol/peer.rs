@@ -9,17 +9,21 @@ use std::time::Duration;
 use bytes::BytesMut;
 use kvkeep_core::{Error, ErrorKind, RequestId, Result};
 use kvkeep_proto::v1::{Envelope, Heartbeat, envelope::Message};
-use kvkeep_wire::{convert, frame, stream::WriteHalf};
+use kvkeep_wire::{convert, frame, reader::MAX_KEPT_BYTES, stream::WriteHalf};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use super::{HEARTBEAT_EVERY, MAX_FRAME, SEND_TIMEOUT};
+use crate::api::grants::CallGrants;
+use crate::api::grants::last_replies::OpenLastReply;
+use crate::api::grants::unfinished_puts::UnfinishedPuts;
 use crate::api::{Api, ApiCall};
 use crate::clients::connection::Connection;
-use crate::clients::grants::CallGrants;
-use crate::clients::last_replies::OpenLastReply;
-use crate::clients::unfinished_puts::UnfinishedPuts;
+use crate::clients::memory::CallMemory;
+
+/// The memory of any call that outlasts its frame.
+const CALL_BYTES: u64 = 8 << 10;
 
 /// The connection of some calls.
 pub struct Peer {
@@ -58,6 +62,7 @@ pub struct RunningCall {
     pub stop: CancellationToken,
     /// Set for the requests that have a context.
     pub grants: Option<Arc<CallGrants>>,
+    pub memory: CallMemory,
 }
 
 impl Drop for RunningCall {
@@ -102,13 +107,15 @@ impl Peer {
         calls.insert(call, RunningRequest { request, stop: stop.clone() });
         drop(calls);
         self.busy.notify_one();
-        Ok(RunningCall { peer: Arc::clone(self), call, stop, grants: None })
+        Ok(RunningCall { peer: Arc::clone(self), call, stop, grants: None, memory: CallMemory::default() })
     }
 
     /// The same for a call with a context.
-    pub fn start_call(self: &Arc<Self>, number: u64, call: &ApiCall) -> Result<RunningCall> {
+    pub fn start_call(self: &Arc<Self>, number: u64, call: &ApiCall, memory: &CallMemory) -> Result<RunningCall> {
+        memory.take(CALL_BYTES)?;
         let mut running = self.start(number, call.context.request_id.clone())?;
         running.grants = Some(Arc::clone(&call.grants));
+        running.memory = memory.clone();
         Ok(running)
     }
 
@@ -169,7 +176,12 @@ impl Peer {
             crate::clients::old_clients::hide_frame(&mut out.head);
         }
         let Out { half, head } = out;
-        self.complete(half.write_frame(head, payload, descriptor, Some(SEND_TIMEOUT), || self.may_wait())).await
+        let sent =
+            self.complete(half.write_frame(head, payload, descriptor, Some(SEND_TIMEOUT), || self.may_wait())).await;
+        if head.len() > MAX_KEPT_BYTES {
+            *head = BytesMut::new();
+        }
+        sent
     }
 
     fn may_wait(&self) -> bool {

@@ -68,6 +68,7 @@ impl WholePut {
         let mut reserving = pin!(api.reserve(&at_once, request, PutKind::InOneCall));
         let reserved = match tokio::time::timeout(MAX_UNREAD, &mut reserving).await {
             Ok(reserved) => reserved,
+            Err(_) if call.memory.take(payload as u64).is_err() => reserving.await,
             Err(_) => {
                 // The reserve goes on during the read: it can hold a part for which other clients wait.
                 let (reserved, read) = tokio::join!(reserving, frames.read_ahead(payload));

@@ -26,6 +26,7 @@ use kvkeep_store::lookup::Lookup;
 use kvkeep_store::put::{NewBlock, NewPart, PartAnswer, PutRequest};
 use kvkeep_store::reservations::ReservationId;
 use kvkeep_store::transfer::TransferReason;
+use kvkeep_store::writer::{GivesWay, Rivalry};
 use kvkeep_waiting::{eventually, patience, stretched};
 use proptest::prelude::*;
 
@@ -113,7 +114,7 @@ fn wish(handle: Handle, prefix: u8, index: u8, len: usize, durability: Durabilit
         unordered: false,
         durability,
         keep: false,
-        rivalry: kvkeep_store::writer::Rivalry::default(),
+        rivalry: Rivalry::default(),
         max_bytes: 0,
         ttl: None,
     }
@@ -364,7 +365,9 @@ impl Client {
 
     async fn reserve(&self, index: u8, durability: Durability, keep: bool) -> PartAnswer {
         let wish = wish(self.handle, 0, index, self.part_bytes, durability);
-        let wish = PutRequest { keep, unordered: true, parent: None, ..wish };
+        let gives_way = if keep || durability == Durability::Durable { GivesWay::Never } else { GivesWay::Always };
+        let rivalry = Rivalry { gives_way, is_replaceable: false };
+        let wish = PutRequest { keep, rivalry, unordered: true, parent: None, ..wish };
         let deadline = tokio::time::Instant::now() + patience();
         let mut reserves = self.node.blocks.reserve(self.caller, wish, deadline).await.unwrap();
         if let Some(lease) = reserves.lease {

@@ -70,7 +70,7 @@ pub struct PutRequest {
     pub retained_by: RetainedBy,
     /// Wait for free memory or for NVMe instead of dropping parts.
     pub keep: bool,
-    /// How it treats other puts of the same parts. A put that is durable or has `keep` always writes them.
+    /// How it treats other puts of the same parts.
     pub rivalry: Rivalry,
     /// Most bytes of slots to return. 0: the limit of the server.
     pub max_bytes: u64,
@@ -159,10 +159,8 @@ impl BlockStore {
             0 => self.config.limits.max_reserve_bytes.0,
             n => n.min(self.config.limits.max_reserve_bytes.0),
         };
-        let must_keep = put.keep || put.durability == Durability::Durable;
-        let rivalry = Rivalry { writes_anyway: put.rivalry.writes_anyway || must_keep, ..put.rivalry };
         let quota = self.quotas.quota(caller.tenant, Level::Upper).map(|(_, quota)| quota);
-        let writer = Arc::new(Writer::new(caller, put.request.clone(), rivalry, quota));
+        let writer = Arc::new(Writer::new(caller, put.request.clone(), put.rivalry, quota));
         let mut draft = Draft { store: self, caller, reserves: ReserveAnswer::default() };
         let out = &mut draft.reserves;
         let mut present = Vec::new();
@@ -298,10 +296,11 @@ impl BlockStore {
             }
             let has_room = {
                 let mut reservations = self.reservations.lock();
-                if let Some(ends) = reservations.in_progress_elsewhere(&id, writer) {
+                let weight = reservations.weight(if found.is_some() { 0 } else { part.len }, token_ids);
+                if let Some(ends) = reservations.in_progress_elsewhere(&id, writer, weight) {
                     return Ok(self.in_progress_until(ends));
                 }
-                reservations.has_room(caller, reservations.weight(part.len, token_ids))
+                reservations.has_room(caller, weight)
             };
             if found.is_some() {
                 slot = None;

@@ -29,7 +29,7 @@ use parking_lot::Mutex;
 
 use super::Caller;
 use super::client_shares::{ClientShares, subtract};
-use super::writer::{Writer, WriterId};
+use super::writer::{GivesWay, Writer, WriterId};
 
 /// A writer has paused after one of this many equal shares of the time after which it has stalled.
 const PAUSES_PER_STALL: u32 = 32;
@@ -218,7 +218,7 @@ impl<S> Reservations<S> {
     ///
     /// If its request has an unused reservation that is replaceable, the client may have missed that answer. That reservation ends here,
     /// unless there is no request id, since it could then belong to any other put of the instance.
-    pub(super) fn in_progress_elsewhere(&mut self, part: &PartId, writer: &Writer) -> Option<Instant> {
+    pub(super) fn in_progress_elsewhere(&mut self, part: &PartId, writer: &Writer, weight: u64) -> Option<Instant> {
         let is_unused = |id: &ReservationId| match self.entries.get(id).map(|entry| &entry.state) {
             Some(ReservationState::Idle(reservation)) => reservation.written == 0 && reservation.lent.is_none(),
             _ => false,
@@ -234,8 +234,13 @@ impl<S> Reservations<S> {
             self.forget(id);
         }
         let newest = self.entries.get(self.newest.get(part)?)?;
+        let gives_way = match writer.rivalry.gives_way {
+            GivesWay::Always => true,
+            GivesWay::WithoutRoom => !self.has_room(writer.caller, weight),
+            GivesWay::Never => false,
+        };
         // A reserve that names a part twice gets it once.
-        (!writer.rivalry.writes_anyway || newest.writer.id == writer.id).then_some(newest.ends)
+        (gives_way || newest.writer.id == writer.id).then_some(newest.ends)
     }
 
     /// Adds a reservation.
@@ -254,7 +259,7 @@ impl<S> Reservations<S> {
         let writer = Arc::clone(&reservation.writer);
         // If the id is in use, the caller retries with another one.
         let same_id = self.entries.get(&id).map(|other| other.ends);
-        if let Some(ends) = same_id.or_else(|| self.in_progress_elsewhere(&part, &writer)) {
+        if let Some(ends) = same_id.or_else(|| self.in_progress_elsewhere(&part, &writer, weight)) {
             return Err(NotReserved::InProgress(ends));
         }
         let caller = writer.caller;

@@ -11,11 +11,23 @@ use super::{BlockStore, Caller, SLICE_KEYS};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct WriterId(pub(super) u64);
 
+/// When a put gets the answer `in_progress` for a part that another put is writing. Otherwise the first commit wins.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum GivesWay {
+    /// While the other put makes progress.
+    #[default]
+    Always,
+    /// The same, but only if this put cannot reserve any more.
+    WithoutRoom,
+    /// It must keep the part.
+    Never,
+}
+
 /// How a put treats other puts of the same parts.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Rivalry {
-    /// It writes a part although another put is writing it. The first commit wins.
-    pub writes_anyway: bool,
+    /// Whether it leaves a part to a put that is writing it.
+    pub gives_way: GivesWay,
     /// Its client may miss the answer and reserve again, with the same instance and request id.
     pub is_replaceable: bool,
 }

@@ -106,7 +106,7 @@ impl ReleaseQueue for Leftovers {
         let Some(known) = &mut *waiting else {
             *waiting = Some(more);
             drop(waiting);
-            self.runtime.spawn(Arc::clone(self).keep_trying());
+            self.runtime.spawn(Arc::clone(&self).keep_trying());
             return;
         };
         if count(known) < MAX_WAITING {

@@ -11,7 +11,7 @@ use kvkeep_store::failpoint;
 use kvkeep_store::put::{NewBlock, NewPart, PartAnswer, PutRequest};
 use kvkeep_store::reservations::ReservationId;
 use kvkeep_store::upload::Uploaded;
-use kvkeep_store::writer::Rivalry;
+use kvkeep_store::writer::{GivesWay, Rivalry};
 use kvkeep_wire::convert;
 
 use super::call_meter::CallMeter;
@@ -28,6 +28,8 @@ pub enum PutKind {
     InOneCall,
     /// The same for a call whose success means that all parts are stored.
     Streamed,
+    /// Such a call has no bytes for these parts any more, and waits for another put of them.
+    Skipped,
 }
 
 impl Api {
@@ -147,6 +149,8 @@ fn put_request(call: &ApiCall, request: v1::ReserveRequest, kind: PutKind) -> Re
     if request.priority != 0 {
         info.priority = Some(Priority::of_number(request.priority));
     }
+    let durability = convert::durability_from_proto(request.durability)?;
+    let keep = convert::retention_from_proto(request.retention)? == convert::Retention::Keep;
     Ok(PutRequest {
         handle: convert::handle_from_proto(request.handle)?,
         request: call.context.request_id.clone(),
@@ -155,11 +159,15 @@ fn put_request(call: &ApiCall, request: v1::ReserveRequest, kind: PutKind) -> Re
         first_block: request.first_block,
         blocks,
         unordered: request.unordered,
-        durability: convert::durability_from_proto(request.durability)?,
+        durability,
         retained_by: RetainedBy::Caller,
-        keep: convert::retention_from_proto(request.retention)? == convert::Retention::Keep,
+        keep,
         rivalry: Rivalry {
-            writes_anyway: kind == PutKind::Streamed,
+            gives_way: match kind {
+                PutKind::InSteps | PutKind::InOneCall if keep || durability == Durability::Durable => GivesWay::Never,
+                PutKind::InSteps | PutKind::InOneCall | PutKind::Skipped => GivesWay::Always,
+                PutKind::Streamed => GivesWay::WithoutRoom,
+            },
             is_replaceable: kind == PutKind::InSteps && !request.irreplaceable,
         },
         max_bytes: request.max_bytes,

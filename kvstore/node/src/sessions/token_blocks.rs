@@ -17,7 +17,7 @@ use kvkeep_proto::v1;
 use kvkeep_store::get::{Compare, Fetched};
 use kvkeep_store::put::{NewBlock, NewPart, PartAnswer, PutRequest};
 use kvkeep_store::transfer::TransferReason;
-use kvkeep_store::writer::Rivalry;
+use kvkeep_store::writer::{GivesWay, Rivalry};
 use kvkeep_store::{BlockStore, Caller};
 
 use crate::catalogue::Registry;
@@ -148,7 +148,7 @@ impl TokenStore {
             durability: Durability::Durable,
             retained_by: RetainedBy::Sessions,
             keep: true,
-            rivalry: Rivalry::default(),
+            rivalry: Rivalry { gives_way: GivesWay::Never, is_replaceable: false },
             max_bytes: 0,
             ttl: None,
             info: RequestInfo::NONE,

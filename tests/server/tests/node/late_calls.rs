@@ -119,7 +119,6 @@ async fn calls_that_are_late_or_cancelled_while_the_server_pauses_leave_nothing_
             // The block protocol does not count its requests for leases, so a round trip has to do.
             let request = if request == "lease" { None } else { Some((request, setup.served(request).await)) };
             setup.node.pause();
-            setup.node.wait_for_stop();
             let _ = tokio::time::timeout(if is_cancelled { BRIEF } else { TTL }, calling).await;
             setup.node.resume();
             match request {
@@ -139,7 +138,6 @@ async fn a_release_is_repeated_after_the_server_was_unreachable() {
     let query = LookupQuery::of(setup.keys.clone()).leased(TTL);
     let lease = ns.lookup_mapped(&query, &Call::default()).await.unwrap().found.lease_id().unwrap();
     setup.node.pause();
-    setup.node.wait_for_stop();
     client.ping().await.unwrap_err();
     client.post_release(lease, &Call::default()).await;
     setup.node.resume();
@@ -189,7 +187,6 @@ async fn a_grpc_lookup_that_is_cancelled_while_the_server_pauses_keeps_no_lease(
     let mut grpc = Raw::without_hello(&setup.node).await;
     grpc.blocks.stats(v1::StatsRequest::default()).await.unwrap();
     setup.node.pause();
-    setup.node.wait_for_stop();
     tokio::time::timeout(BRIEF, grpc.blocks.lookup(setup.lookup(""))).await.unwrap_err();
     // The client's library resets the stream in the background, and does not say when.
     tokio::time::sleep(kvkeep_waiting::stretched(Duration::from_secs(1))).await;
@@ -210,7 +207,8 @@ async fn a_restore_whose_result_nobody_reads_keeps_no_lease() {
     sessions.append("a", &append, &call).await.unwrap();
     let restore = Restore { lease: Some(TTL), ..Restore::default() };
     let unread = sessions.restore("a", &restore, &call).await.unwrap();
-    setup.wait_until_served("restore_session", 1).await;
+    let has_ended = |stats: &v1::StatsReply| stats.counters["kvkeep_session_restores_total"] == 1;
+    leaks::wait_for_stats(setup.observer.client(), "the restore has ended", has_ended).await;
     assert_eq!(setup.leases().await, 1);
     drop(unread);
     setup.nothing_is_held("the lease of the restore ends").await;

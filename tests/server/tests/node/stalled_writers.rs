@@ -78,7 +78,10 @@ async fn a_put_that_must_keep_its_blocks_overtakes_another_writer_on_every_route
             };
             assert_all_stored(&outcomes.unwrap(), keys.len());
 
-            other.write(slots.iter().map(|slot| (*slot, 0, vec![0; bytes].into())).collect()).await.unwrap();
+            let halves = |slot: &u64| {
+                [0..bytes / 2, bytes / 2..bytes].map(|half| (*slot, half.start as u64, vec![0; half.len()].into()))
+            };
+            other.write(slots.iter().flat_map(halves).collect()).await.unwrap();
             let late = other.commit(slots.iter().map(|slot| (*slot, Vec::new())).collect()).await.unwrap();
             assert!(late.results.iter().all(|result| result.superseded), "{late:?}");
             assert_eq!(super::found(&ns, &keys, bytes).await, keys.len());

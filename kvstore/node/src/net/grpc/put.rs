@@ -1,10 +1,13 @@
 //! A put in one call. The server reserves, writes and commits a few blocks at a time, so a put of any size holds little memory.
 //!
-//! It writes a part even if another put is writing it, because a reply means that all parts are stored, and the bytes arrive anyway.
+//! It writes a part even if another put is writing it, because the bytes arrive anyway and the other put may never finish. Only if
+//! nothing more can be reserved does it skip such a part, and wait for it at the end. It must not wait while bytes are still arriving,
+//! because unread bytes fill the flow-control window of a connection that the other writer may share.
 
 use std::collections::HashSet;
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use kvkeep_core::{Error, ErrorKind, InstanceId, SUM_CHUNK_BYTES};
@@ -23,6 +26,8 @@ use crate::telemetry::traces::CallSpan;
 
 /// Most bytes that are reserved at a time, unless one block has more.
 const STEP_BYTES: u64 = 16 << 20;
+/// Time between two looks at a part that another client is writing.
+const LOOK_EVERY: Duration = Duration::from_millis(20);
 
 fn invalid(message: &'static str) -> Error {
     Error::new(ErrorKind::InvalidArgument, message)
@@ -69,6 +74,8 @@ pub struct StreamedPut<'a> {
     /// The data of the first message, until it is used.
     first_data: Bytes,
     messages: Streaming<v1::PutRequest>,
+    /// The parts that other clients were writing, with the indexes of their blocks.
+    skipped: Vec<(usize, v1::PutPart)>,
     reply: v1::PutReply,
 }
 
@@ -102,13 +109,26 @@ impl<'a> StreamedPut<'a> {
             return Err(error.with("checksums", first.crc32.len()).with("expected", expected));
         }
         let sums = first.crc32.into_iter();
-        Ok(Self { api, call, request, blocks, sums, first_data: first.data, messages, reply: v1::PutReply::default() })
+        Ok(Self {
+            api,
+            call,
+            request,
+            blocks,
+            sums,
+            first_data: first.data,
+            messages,
+            skipped: Vec::new(),
+            reply: v1::PutReply::default(),
+        })
     }
 
     pub async fn run(mut self) -> Result<v1::PutReply, Status> {
         let mut next = self.store(self.step_from(0)).await?;
         while next < self.blocks.len() {
             next = self.store(self.step_from(next)).await?;
+        }
+        for (index, part) in std::mem::take(&mut self.skipped) {
+            self.wait_for(index, part).await?;
         }
         Ok(self.reply)
     }
@@ -127,6 +147,7 @@ impl<'a> StreamedPut<'a> {
         &mut self,
         index: usize,
         blocks: Vec<v1::PutBlock>,
+        kind: PutKind,
     ) -> Result<(PutStep, v1::ReserveReply), Status> {
         let mut request = v1::ReserveRequest { blocks, ..self.request.clone() };
         request.first_block = request.first_block.saturating_add(index as u32);
@@ -137,13 +158,14 @@ impl<'a> StreamedPut<'a> {
         call.caller.instance = InstanceId(rand::random());
         call.span = call.span.map(CallSpan::sibling);
         let step = PutStep { blocks: Arc::clone(&self.api.blocks), call };
-        let reply = self.api.reserve(&step.call, request, PutKind::Streamed).await.map_err(refusal)?;
+        let reply = self.api.reserve(&step.call, request, kind).await.map_err(refusal)?;
         Ok((step, reply))
     }
 
     /// Stores those of the blocks for which there is memory, at least the first. Returns the index of the next one.
     async fn store(&mut self, indexes: Range<usize>) -> Result<usize, Status> {
-        let (step, reserved) = self.reserve(indexes.start, self.blocks[indexes.clone()].to_vec()).await?;
+        let (step, reserved) =
+            self.reserve(indexes.start, self.blocks[indexes.clone()].to_vec(), PutKind::Streamed).await?;
         let end = indexes.start + reserved.granted_blocks as usize;
         let parts =
             (indexes.start..end).flat_map(|index| self.blocks[index].parts.iter().map(move |part| (index, *part)));
@@ -158,13 +180,9 @@ impl<'a> StreamedPut<'a> {
                     slot = Some(ReservationId(granted.reservation_id));
                     commits.push(v1::CommitPart { reservation_id: granted.reservation_id, crc32 });
                 }
-                Some(Answer::Upgrade(granted)) => {
-                    commits.push(v1::CommitPart { reservation_id: granted.reservation_id, crc32: Vec::new() });
-                }
+                Some(Answer::Upgrade(granted)) => commits.push(upgrade(granted)),
                 Some(Answer::Present(_)) => {}
-                Some(Answer::InProgress(_)) | None => {
-                    return Err(refusal(Error::new(ErrorKind::Unavailable, "a part got no slot: repeat the put")));
-                }
+                Some(Answer::InProgress(_)) | None => self.skipped.push((index, part)),
             }
             self.receive(index, part.length, slot).await?;
             self.reply.stored_parts += u32::from(slot.is_some());
@@ -231,4 +249,28 @@ impl<'a> StreamedPut<'a> {
             Some(error) => Err(status_from_detail(&error)),
         }
     }
+
+    /// Waits until another client has stored a part, and gives it the durability of this put.
+    async fn wait_for(&mut self, index: usize, part: v1::PutPart) -> Result<(), Status> {
+        loop {
+            let block = v1::PutBlock { parts: vec![part], ..self.blocks[index].clone() };
+            let (step, mut reserved) = self.reserve(index, vec![block], PutKind::Skipped).await?;
+            match reserved.answers.pop().and_then(|answer| answer.answer) {
+                Some(Answer::Present(_)) => return Ok(()),
+                Some(Answer::Upgrade(granted)) => return self.commit(step, vec![upgrade(granted)]).await,
+                Some(Answer::Refused(error)) => return Err(status_from_detail(&error)),
+                Some(Answer::InProgress(_)) if Instant::now() + LOOK_EVERY < self.call.deadline => {
+                    tokio::time::sleep(LOOK_EVERY).await;
+                }
+                _ => {
+                    let message = "too many bytes were reserved to write a block beside another put, which has not stored it: repeat the put";
+                    return Err(refusal(Error::new(ErrorKind::Throttled, message).with("block", index)));
+                }
+            }
+        }
+    }
+}
+
+fn upgrade(granted: v1::part_answer::Slot) -> v1::CommitPart {
+    v1::CommitPart { reservation_id: granted.reservation_id, crc32: Vec::new() }
 }

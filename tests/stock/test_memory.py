@@ -180,7 +180,7 @@ def test_puts_that_pause_give_way_to_those_that_go_on(host: Host) -> None:
     host.frees_everything()
 
 
-def test_a_short_message_that_would_decode_to_gigabytes_is_refused(host: Host) -> None:
+def test_a_message_that_would_decode_to_eighty_times_its_size_is_refused(host: Host) -> None:
     client = host.client()
     empty_query = client.request("Blocks.Lookup", queries=[{}]).SerializeToString()
     with pytest.raises(grpc.RpcError) as refused:

@@ -904,8 +904,8 @@ class Namespace:
     ) -> PutResult:
         """Stores blocks from buffers. `parent`: key of the block before the first one; None: the prefix starts here.
         `first_block`: index of the first block in its prefix. `durability`: "durable" returns after the blocks are flushed to
-        NVMe; None: "cached". `keep`: under load, wait instead of dropping blocks that are not on NVMe yet. `unordered`: the
-        blocks do not belong to one prefix. `ttl`: remove the blocks after this many seconds. `token_ids`: one list per key,
+        NVMe; None: "cached". `keep`: under load, wait instead of dropping blocks that are not on NVMe yet, and write those that
+        another put is writing. `unordered`: the blocks do not belong to one prefix. `ttl`: remove the blocks after this many seconds. `token_ids`: one list per key,
         sent to watchers of events. `values`: those that must be finite, for all parts or for each."""
 
     # These calls do not wait. They return a ticket, or None if the queue is full; then nothing was done.

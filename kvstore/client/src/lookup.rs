@@ -9,6 +9,8 @@ use kvkeep_core::ids::LeaseId;
 use kvkeep_core::{MissReason, PartStatus, RequestId, Tier};
 use kvkeep_proto::v1;
 
+use crate::block_protocol::pending_release::PendingRelease;
+use crate::block_protocol::pool::Pool;
 use crate::call::Call;
 use crate::connection::Greeting;
 use crate::convert;
@@ -50,6 +52,12 @@ impl LookupQuery {
         self.lease = Some(ttl);
         self
     }
+}
+
+/// Returns the releases that these queries carry, which are repeated in the background unless they are settled.
+pub(crate) fn carried_releases(pool: &Pool, queries: &[LookupQuery]) -> Option<PendingRelease> {
+    let lease_ids = Vec::from_iter(queries.iter().filter_map(|query| Some(query.release?.0)));
+    (!lease_ids.is_empty()).then(|| pool.pending(&v1::ReleaseRequest { lease_ids, ..Default::default() }))
 }
 
 /// The longest cached prefix.
@@ -152,6 +160,7 @@ impl Namespace {
                     ctx: Some(ctx),
                     queries: queries.iter().map(|q| self.query_to_proto(q, call)).collect(),
                 };
+                let releases = carried_releases(&shared.pool, queries);
                 let reply = match shared.call(&started.rest(), request).await {
                     Ok(reply) => reply,
                     Err(e) => {
@@ -160,6 +169,7 @@ impl Namespace {
                         continue;
                     }
                 };
+                releases.into_iter().for_each(PendingRelease::settle);
                 if reply.results.len() != queries.len() {
                     return Err(Error::protocol("the answer to a lookup has another number of results than queries")
                         .with("queries", queries.len())

@@ -244,6 +244,12 @@ impl Conn {
 
     /// Makes a call with one answer.
     pub(crate) async fn call(&mut self, method: &'static str, message: Message) -> Result<Message> {
+        if matches!(message, Message::Lookup(_) | Message::Lease(_))
+            && may_grant(&message)
+            && let Some(flushing) = self.leftovers.clone().and_then(ReleaseQueue::flush)
+        {
+            flushing.await?;
+        }
         let call = if may_grant(&message) { self.next_granting_call() } else { self.next_call() };
         self.send(method, &Envelope { call, end: true, message: Some(message), ..Default::default() }, &[]).await?;
         self.answer(method, call).await

@@ -6,6 +6,7 @@
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use kvkeep_proto::v1;
 use kvkeep_proto::v1::envelope::Message;
 use tokio::runtime::Handle;
@@ -35,6 +36,8 @@ pub(crate) struct Leftovers {
     runtime: Handle,
     /// Set while the task runs.
     waiting: Mutex<Option<v1::ReleaseRequest>>,
+    /// Held while they are sent.
+    turn: tokio::sync::Mutex<()>,
 }
 
 fn count(request: &v1::ReleaseRequest) -> usize {
@@ -56,7 +59,15 @@ fn first(all: &v1::ReleaseRequest, max_keys: usize) -> v1::ReleaseRequest {
 impl Leftovers {
     pub(super) fn new(address: Address, server_epoch: u64, config: &ClientConfig, client: Weak<()>) -> Arc<Self> {
         let config = config.clone();
-        Arc::new(Self { address, server_epoch, config, client, runtime: Handle::current(), waiting: Mutex::default() })
+        Arc::new(Self {
+            address,
+            server_epoch,
+            config,
+            client,
+            runtime: Handle::current(),
+            waiting: Mutex::default(),
+            turn: tokio::sync::Mutex::default(),
+        })
     }
 
     async fn keep_trying(self: Arc<Self>) {
@@ -73,6 +84,10 @@ impl Leftovers {
     }
 
     async fn release_all(&self) -> Result<()> {
+        let _turn = self.turn.lock().await;
+        if lock(&self.waiting).is_none() {
+            return Ok(());
+        }
         let mut conn = Conn::dial(&self.address, &self.config).await?;
         loop {
             let request = {
@@ -98,6 +113,12 @@ impl Leftovers {
 }
 
 impl ReleaseQueue for Leftovers {
+    fn flush(self: Arc<Self>) -> Option<BoxFuture<'static, Result<()>>> {
+        let has_leases =
+            lock(&self.waiting).as_ref().is_some_and(|all| all.lease_ids.len() + all.request_ids.len() > 0);
+        has_leases.then(|| -> BoxFuture<'static, _> { Box::pin(async move { self.release_all().await }) })
+    }
+
     fn add(self: Arc<Self>, more: v1::ReleaseRequest) {
         if count(&more) == 0 {
             return;

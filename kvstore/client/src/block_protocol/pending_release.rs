@@ -2,11 +2,18 @@
 
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use kvkeep_proto::v1;
+
+use crate::error::Result;
 
 /// Repeats releases until a server has answered them.
 pub(crate) trait ReleaseQueue: Send + Sync {
     fn add(self: Arc<Self>, release: v1::ReleaseRequest);
+
+    /// Sends the waiting releases of leases, if there are any. A call that can extend a lease must wait for that, or such a release could
+    /// end the lease while its blocks are being read.
+    fn flush(self: Arc<Self>) -> Option<BoxFuture<'static, Result<()>>>;
 }
 
 /// If this value is dropped before it is settled, the release goes to the queue.

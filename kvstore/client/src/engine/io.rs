@@ -20,11 +20,12 @@ use super::renewals::LeaseRenewals;
 use super::schedule::TransferSchedule;
 use super::server_health::ServerHealth;
 use super::transfers::TransferScheduler;
+use crate::block_protocol::pending_release::PendingRelease;
 use crate::block_protocol::pool::for_transfers;
 use crate::call::Call;
 use crate::client::Client;
 use crate::error::{Error, Result};
-use crate::lookup::{CachedPrefix, LookupQuery};
+use crate::lookup::{CachedPrefix, LookupQuery, carried_releases};
 use crate::namespace::Namespace;
 use crate::process::{lock, processors};
 use crate::transfer::registered::MappedPrefix;
@@ -172,6 +173,7 @@ impl Io {
         until: Instant,
     ) -> Result<Vec<Result<CachedPrefix>>> {
         let method = async |ns: Namespace, call: Call| ns.lookup_many(queries, &call).await;
+        let releases = carried_releases(&self.client.shared.pool, queries);
         let answer = match self.refused_before(queries) {
             Some(miss) => Err(miss),
             None => self.run_across_restart(call, until, method).await?,
@@ -180,6 +182,7 @@ impl Io {
             Err(miss) => return Ok(queries.iter().map(|q| Ok(miss.cached_prefix(q.status_count()))).collect()),
             Ok(results) => results,
         };
+        releases.into_iter().for_each(PendingRelease::settle);
         self.check_after(results.iter().find_map(|r| r.as_ref().ok()).and_then(|m| m.reason));
         let soften = |(result, query): (Result<CachedPrefix>, &LookupQuery)| {
             result.or_else(|e| {
@@ -218,7 +221,11 @@ impl Io {
             return Ok(Err(miss));
         }
         let method = async |ns: Namespace, call: Call| ns.lookup_mapped(query, &call).await;
+        let releases = carried_releases(&self.client.shared.pool, std::slice::from_ref(query));
         let answer = self.run_across_restart(call, until, method).await?;
+        if answer.is_ok() {
+            releases.into_iter().for_each(PendingRelease::settle);
+        }
         answer.as_ref().err().into_iter().for_each(|miss| self.note_refusal(miss));
         self.check_after(answer.as_ref().ok().and_then(|mapped| mapped.found.reason));
         Ok(answer)

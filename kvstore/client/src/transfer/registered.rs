@@ -13,13 +13,14 @@ use kvkeep_proto::v1::envelope::Message;
 
 use super::progress::PutCall;
 use super::reserve::{read_commit, read_reserve};
+use crate::block_protocol::pending_release::PendingRelease;
 use crate::block_protocol::pool::PooledConnection;
 use crate::call::Call;
 use crate::client::Client;
 use crate::convert;
 use crate::error::{Error, Result};
 use crate::get::item::{GetItem, GetResult};
-use crate::lookup::{CachedPrefix, LookupQuery};
+use crate::lookup::{CachedPrefix, LookupQuery, carried_releases};
 use crate::namespace::Namespace;
 use crate::put::{PartOutcome, PutData};
 use crate::region::cancel_flags::CallCancelFlag;
@@ -183,6 +184,8 @@ impl Namespace {
     pub async fn lookup_mapped(&self, query: &LookupQuery, call: &Call) -> Result<MappedPrefix> {
         let shared = &self.client.shared;
         let mut tries = shared.begin(call);
+        let mut releases = carried_releases(&shared.pool, std::slice::from_ref(query));
+        let mut settle = || releases.take().into_iter().for_each(PendingRelease::settle);
         loop {
             let answer = match tries.connection(v1::LookupRequest::METHOD).await {
                 Ok(borrowed) if borrowed.may_map() && query.lease.is_some() => {
@@ -190,6 +193,7 @@ impl Namespace {
                 }
                 Ok(borrowed) => {
                     borrowed.give_back_unused();
+                    settle();
                     let found = self.lookup(query, &tries.rest(call)).await?;
                     return Ok(MappedPrefix { found, parts: Vec::new() });
                 }
@@ -199,7 +203,10 @@ impl Namespace {
                 // As in `lookup`: the caller computes the prompt instead of waiting.
                 Err(e) if e.is_throttled() => return Err(e),
                 Err(e) => e,
-                mapped => return mapped,
+                Ok(mapped) => {
+                    settle();
+                    return Ok(mapped);
+                }
             };
             if let Err(e) = tries.retry(error, Safety::Repeatable).await {
                 let reason = shared.miss(e)?;

@@ -29,7 +29,7 @@ const PING_EVERY: Duration = Duration::from_millis(500);
 /// Time between two pings while the node stalls, and between two checks whether it still does.
 const STALL_POLL: Duration = Duration::from_millis(20);
 
-/// Longest wait for a reply that is only needed to end its leases.
+/// Longest time for which the connection of an abandoned lookup stays open.
 const MAX_LATE_REPLY: Duration = Duration::from_secs(30);
 
 /// Idle connections to one node, with the tenant for which they make calls.
@@ -48,12 +48,11 @@ pub(super) fn connections_per_tenant(tenants: usize) -> usize {
     (max_connections() / tenants.max(1)).max(MIN_CONNECTIONS)
 }
 
-/// Waits for the reply to a lookup on a node that has stalled, and ends the leases that nobody is going to use.
-async fn release_late_leases(mut connection: CallConnection, call: u64) {
-    connection.frames.timeout = Some(MAX_LATE_REPLY);
-    let Ok(Message::LookupReply(reply)) = connection.answer(call).await else { return };
-    let lease_ids = reply.results.iter().filter_map(|result| Some(result.lease?.lease_id)).collect();
-    let _ = connection.call(Message::Release(v1::ReleaseRequest { lease_ids, ..Default::default() })).await;
+/// Tells a node that has stalled that nobody is going to use its reply to a lookup, so that it ends the new leases.
+async fn report_abandoned(mut connection: CallConnection, call: u64) {
+    connection.timeout = MAX_LATE_REPLY;
+    let abandoned_calls = vec![v1::AbandonedCall { connection_id: 0, call }];
+    let _ = connection.call(Message::Release(v1::ReleaseRequest { abandoned_calls, ..Default::default() })).await;
 }
 
 impl RemoteNode {
@@ -155,7 +154,7 @@ impl RemoteNode {
                 Err(lost @ CallError::Lost(_)) => {
                     let is_silent = self.stalls_after(&lost);
                     if let (true, Message::Lookup(_), Some(number)) = (is_silent, &message, number) {
-                        crate::tasks::spawn(release_late_leases(connection, number));
+                        crate::tasks::spawn(report_abandoned(connection, number));
                     }
                     if is_silent || !was_idle {
                         return Err(failed(&address(), lost));

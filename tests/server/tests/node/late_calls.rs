@@ -136,12 +136,31 @@ async fn a_release_is_repeated_after_the_server_was_unreachable() {
     let client = setup.node.client_with(|config| config.liveness_timeout = Duration::from_secs(1)).await;
     let ns = client.attach(setup.observer.handle);
     let query = LookupQuery::of(setup.keys.clone()).leased(TTL);
-    let lease = ns.lookup_mapped(&query, &Call::default()).await.unwrap().found.lease_id().unwrap();
+    let leased = async || ns.lookup_mapped(&query, &Call::default()).await.unwrap().found.lease_id().ok_or("a miss");
+    let lease = eventually("a lease", leased).await;
+    let other = eventually("another lease", leased).await;
     setup.node.pause();
     client.ping().await.unwrap_err();
     client.post_release(lease, &Call::default()).await;
+    ns.lookup(&LookupQuery { release: Some(other), ..LookupQuery::of(Vec::new()) }, &Call::default()).await.unwrap();
     setup.node.resume();
-    setup.nothing_is_held("the lease and its pins end").await;
+    setup.nothing_is_held("the leases and their pins end").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_repeated_release_does_not_end_the_next_lease_of_its_request() {
+    let setup = Setup::new().await;
+    let client = setup.node.client_with(|config| config.liveness_timeout = Duration::from_secs(1)).await;
+    let ns = client.attach(setup.observer.handle);
+    let request_id = RequestId::new(b"a request").unwrap();
+    let query = LookupQuery { request_id: request_id.clone(), ..LookupQuery::of(setup.keys.clone()).leased(TTL) };
+    let lease = async || ns.lookup_mapped(&query, &Call::default()).await.unwrap().found.lease_id().ok_or("a miss");
+    let first = eventually("the first lease", lease).await;
+    // With no time, the release is not sent, and is left to the background.
+    client.release(&[], &[request_id], &Call::default().within(Duration::ZERO)).await.unwrap();
+    let second = eventually("the second lease", lease).await;
+    assert_ne!(first, second);
+    assert_eq!(setup.leases().await, 1);
 }
 
 #[tokio::test]
@@ -179,6 +198,15 @@ async fn the_lease_of_a_request_ends_only_if_all_its_calls_are_reported() {
     first.call(Message::Lookup(setup.lookup("b"))).await.unwrap();
     setup.report(first_id, 4).await;
     assert_eq!(setup.leases().await, 1);
+
+    // The reply that has not been confirmed names a lease that has ended.
+    first.call(Message::Lookup(setup.lookup("c"))).await.unwrap();
+    let request_ids = vec!["b".into(), "c".into()];
+    second.call(Message::Release(v1::ReleaseRequest { request_ids, ..Default::default() })).await.unwrap();
+    second.call(Message::Lookup(setup.lookup("c"))).await.unwrap();
+    assert_eq!(setup.leases().await, 1);
+    setup.report(second_id, 4).await;
+    assert_eq!(setup.leases().await, 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]

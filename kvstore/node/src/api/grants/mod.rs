@@ -56,18 +56,20 @@ impl Grants {
         }
         let name = (caller.instance, request.clone());
         let mut named = self.named.lock();
-        if let Some(shared) = named.get(&name).and_then(Weak::upgrade) {
-            return Some(shared);
-        }
-        // This keeps a lease that is just being dropped from ending under this call.
-        named.remove(&name);
+        let earlier = named.get(&name).and_then(Weak::upgrade);
         let is_remote = || self.remote.as_ref().is_some_and(|remote| remote.has_lease(caller, request));
-        if self.blocks.leases.exists(caller, request) || is_remote() {
-            return None;
+        let exists = self.blocks.leases.exists(caller, request) || is_remote();
+        // If the lease of an earlier call has ended, that call knows nothing of the next one.
+        if earlier.as_ref().is_some_and(|earlier| exists || earlier.ids.lock().is_empty()) {
+            return earlier;
         }
-        let lease = new();
-        named.insert(name, Arc::downgrade(&lease));
-        Some(lease)
+        // This also keeps a lease that is just being dropped from ending under this call.
+        named.remove(&name);
+        let lease = (!exists).then(new);
+        named.extend(lease.as_ref().map(|lease| (name, Arc::downgrade(lease))));
+        // Dropping the earlier lease can take this lock.
+        drop(named);
+        lease
     }
 }
 

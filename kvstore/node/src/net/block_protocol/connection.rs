@@ -186,6 +186,12 @@ impl ConnectionReader {
             }
             return Ok(());
         }
+        // Other nodes report an abandoned call on its own connection, whose id they do not know.
+        if let Message::Release(release) = &message
+            && let Some(abandoned) = release.abandoned_calls.iter().find(|abandoned| abandoned.connection_id == 0)
+        {
+            self.peer.last_reply.abandon(abandoned.call);
+        }
         // A client opens the files of a reply before it can use that reply.
         if !matches!(message, Message::Cancel(_) | Message::OpenFile(_)) {
             self.peer.last_reply.confirm();

@@ -7,6 +7,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use kvkeep_client::{CachedPrefix, Call, GetItem, LookupQuery, Namespace, PartOutcome, Put, PutBlock, Retention};
 use kvkeep_core::MissReason;
 use tokio::task::spawn_blocking;
+use tokio::time::Instant;
 
 /// Bytes of one get or put. A load keeps `LOADS_IN_FLIGHT` of them in memory, and a save one.
 const BATCH_BYTES: usize = 8 << 20;
@@ -114,20 +115,31 @@ impl Parts {
             let parent = chain[..first].last().or(before.last()).cloned();
             let put =
                 Put { parent, first_block: (before.len() + first) as u32, blocks: blocks.collect(), ..Put::default() };
-            let mut outcomes = self.namespace.put(&put, call).await?;
-            // Another writer may never finish, and a put that must keep its blocks does not give way.
-            if outcomes.iter().any(|outcome| matches!(outcome, PartOutcome::InProgressElsewhere { .. })) {
-                outcomes = self.namespace.put(&Put { retention: Retention::Keep, ..put }, call).await?;
-            }
-            for outcome in outcomes {
+            self.put_all(put, call).await?;
+        }
+        Ok(())
+    }
+
+    /// Also stores the parts that another client is writing, since it may never finish.
+    async fn put_all(&self, mut put: Put, call: &Call) -> Result<()> {
+        let until = Instant::now() + call.deadline.unwrap_or(self.namespace.client().config().deadline);
+        loop {
+            let mut pause = None;
+            for outcome in self.namespace.put(&put, call).await? {
                 match outcome {
                     PartOutcome::Refused(error) => return Err(error.into()),
-                    PartOutcome::InProgressElsewhere { .. } => bail!("another client is writing a block of the state"),
+                    PartOutcome::InProgressElsewhere { retry_after } => pause = Some(retry_after),
                     PartOutcome::Stored { .. } | PartOutcome::AlreadyPresent { .. } => {}
                 }
             }
+            let Some(pause) = pause else { return Ok(()) };
+            // Only servers up to 0.5 make a put give way although it must keep its blocks.
+            if put.retention == Retention::Keep {
+                ensure!(Instant::now() + pause < until, "another client is writing a block of the state");
+                tokio::time::sleep(pause).await;
+            }
+            put.retention = Retention::Keep;
         }
-        Ok(())
     }
 }
 

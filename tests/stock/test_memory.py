@@ -4,6 +4,7 @@ import math
 import socket
 import struct
 import threading
+import time
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -26,6 +27,9 @@ OWN_CALL_BYTES = 64 << 10
 MILLION_IDS = list(range(100_000, 1_100_000))
 OK = grpc.StatusCode.OK
 THROTTLED = grpc.StatusCode.RESOURCE_EXHAUSTED
+CLOSED = grpc.StatusCode.UNAVAILABLE
+# The tag of field 15, a length, and that many bytes.
+UNKNOWN_FIELD_OF_8_MIB = b"\x7a\x80\x80\x80\x04" + bytes(8 * MIB)
 # Such a client takes only the first bytes of a reply until its program reads it.
 SMALL_WINDOW = [("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", 1024)]
 
@@ -180,6 +184,45 @@ def test_puts_that_pause_give_way_to_those_that_go_on(host: Host) -> None:
     host.frees_everything()
 
 
+def test_uploads_that_pause_before_their_first_message_give_way(host: Host) -> None:
+    healthy = host.client()
+    resumed = threading.Event()
+
+    def pausing() -> Iterator[bytes]:
+        resumed.wait()
+        yield b""
+
+    clients = [host.client() for _ in range(8)]
+    paused = [
+        each.method("Blocks.Write").future(pausing(), metadata=each.metadata, timeout=120)
+        for each in clients
+        for _ in range(20)
+    ]
+    try:
+        eventually(lambda: any(call.done() for call in paused), what="the windows fill the tenant's share")
+
+        def is_served() -> bool:
+            call = healthy.method("Blocks.Release").future(UNKNOWN_FIELD_OF_8_MIB, metadata=healthy.metadata)
+            return call.code() == OK
+
+        eventually(lambda: host.call_memory() > 160 * MIB, what="the uploads have arrived")
+        eventually(is_served, what="the same tenant is served", every=0.2)
+        eventually(lambda: any(call.done() and call.code() == CLOSED for call in paused), what="a connection is closed")
+    finally:
+        resumed.set()
+    host.frees_everything()
+
+
+def test_a_lookup_pays_for_each_of_its_packed_keys(tmp_path: Path) -> None:
+    (tmp_path / "kvkeep.toml").write_text('[limits]\nmax_call_memory_bytes = "32MiB"\n')
+    flags = ["--listen", "127.0.0.1:0", "--config", "kvkeep.toml", *sizes("128MiB", "2GiB")]
+    with Kvkeepd(*flags, cwd=tmp_path) as server, PlainClient(server.start().address) as client:
+        query = {"handle": client.handle, "key_bytes": 1}
+        assert client.call("Blocks.Lookup", queries=[query | {"packed_keys": bytes(50_000)}]).results
+        with pytest.raises(grpc.RpcError, match="max_call_memory_bytes"):
+            client.call("Blocks.Lookup", queries=[query | {"packed_keys": bytes(250_000)}])
+
+
 def test_a_message_that_would_decode_to_eighty_times_its_size_is_refused(host: Host) -> None:
     client = host.client()
     empty_query = client.request("Blocks.Lookup", queries=[{}]).SerializeToString()
@@ -220,6 +263,35 @@ def test_clients_that_do_not_read_their_gets_give_way_to_those_that_do(host: Hos
     assert start_saves(healthy, range(1))[0].result().session.tokens == 1_000_000
     for call in unread:
         call.cancel()
+    host.frees_everything()
+
+
+def test_a_client_that_computes_before_it_reads_its_many_gets_keeps_its_connection(host: Host) -> None:
+    client = host.client(options=SMALL_WINDOW)
+    keys = [b"a", b"b"]
+    client.method("Blocks.Put")(client.put_messages(keys), metadata=client.metadata)
+    gets = [client.get(keys) for _ in range(40)]
+    # After 2 s, the client counts as stalled.
+    time.sleep(3)
+    with ThreadPoolExecutor(len(gets)) as threads:
+        assert set(threads.map(lambda get: sum(len(reply.data) for reply in get), gets)) == {2 * MIB}
+
+
+def test_waiting_gets_of_many_items_leave_memory_for_their_chunks(host: Host) -> None:
+    client = host.client(options=SMALL_WINDOW)
+    client.method("Blocks.Put")(client.put_messages([b"a"]), metadata=client.metadata)
+    request = client.request("Blocks.Get", handle=client.handle, items=[{"key": b"a", "length": 64 << 10}] * 1200)
+    gets = [client.method("Blocks.Get")(request, metadata=client.metadata) for _ in range(250)]
+
+    def read_one_chunk(get: Any) -> int:
+        try:
+            return len(next(get).data)
+        finally:
+            get.cancel()
+
+    # The server starts them in any order.
+    with ThreadPoolExecutor(len(gets)) as threads:
+        assert set(threads.map(read_one_chunk, gets)) == {64 << 10}
     host.frees_everything()
 
 

@@ -29,6 +29,9 @@ use crate::telemetry::traffic::split;
 /// it.
 pub const MAX_INLINE_KEYS: usize = 1024;
 
+/// The memory for each key of a lookup, however short the key is: its digest, copies of that, and its result.
+const KEY_MEMORY_BYTES: u64 = 3 * size_of::<Digest>() as u64;
+
 /// The label of a lookup whose tokens count only with the engine's [`v1::PromptReport`].
 const REPORTED_LABEL: &str = "system/reported";
 
@@ -72,8 +75,9 @@ impl Api {
     ) -> Result<v1::LookupReply> {
         let began = Instant::now();
         within("limits.max_lookup_queries", queries.len(), self.config.limits.max_lookup_queries)?;
-        let keys = queries.iter().map(block_count).sum();
+        let keys: usize = queries.iter().map(block_count).sum();
         within("limits.max_prompt_keys", keys, self.config.limits.longest_prompt())?;
+        call.memory.cover(keys as u64 * KEY_MEMORY_BYTES)?;
         let api = Arc::clone(self);
         let look = move || {
             let mut elsewhere = Vec::new();

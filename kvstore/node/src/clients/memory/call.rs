@@ -7,7 +7,7 @@ use kvkeep_core::{Result, TenantId};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::{ClientPace, ClientWait, MemoryBudget, MemoryCharge, MemoryHolder, MemoryPool, SMALL_BYTES};
+use super::{ClientPace, MemoryBudget, MemoryCharge, MemoryHolder, MemoryPool, SMALL_BYTES};
 
 /// Charges are multiples of this, so that a stream of growing messages makes few of them.
 const UNIT_BYTES: u64 = 1 << 10;
@@ -40,6 +40,19 @@ struct CallCharges {
 struct HeldCharges {
     charges: Vec<MemoryCharge>,
     bytes: u64,
+    /// The number of the call's [`WaitingMemory`] values.
+    waits: usize,
+    /// What the connection's pace counts for this call.
+    waiting_bytes: u64,
+}
+
+/// The memory of a call waits for its client to send or to read, until this value is dropped.
+pub struct WaitingMemory(Arc<CallCharges>);
+
+impl Drop for WaitingMemory {
+    fn drop(&mut self) {
+        self.0.change_waits(|waits| waits - 1);
+    }
 }
 
 impl CallMemory {
@@ -99,15 +112,23 @@ impl CallMemory {
         self.take(bytes.saturating_sub(held))
     }
 
-    /// Notes that only the client can let this call continue.
-    pub fn wait_for_client(&self) -> Option<ClientWait> {
+    /// Notes that only the client can let this call continue. Its memory counts once, however often it waits at the same time.
+    pub fn wait_for_client(&self) -> Option<WaitingMemory> {
         let call = self.0.as_ref()?;
-        let bytes = call.held.lock().bytes;
-        Some(call.budget.stalls.begin_wait(&call.pace, bytes))
+        call.budget.stalls.watch(&call.pace);
+        call.change_waits(|waits| waits + 1);
+        Some(WaitingMemory(Arc::clone(call)))
     }
 }
 
 impl CallCharges {
+    fn change_waits(&self, change: impl FnOnce(usize) -> usize) {
+        let mut held = self.held.lock();
+        held.waits = change(held.waits);
+        let bytes = if held.waits > 0 { held.bytes } else { 0 };
+        self.pace.replace_waiting(std::mem::replace(&mut held.waiting_bytes, bytes), bytes);
+    }
+
     /// Serves small calls, unknown callers and administrators. `None`: the bytes count for the tenant's share of a large pool.
     fn take_outside_shares(&self, bytes: u64) -> Option<Result<MemoryCharge>> {
         let Self { budget, holder, .. } = self;
@@ -115,7 +136,7 @@ impl CallCharges {
         let small = if is_small { budget.try_take(MemoryPool::Small, *holder, bytes) } else { None };
         match (small, self.payer) {
             (Some(charge), _) => Some(Ok(charge)),
-            (None, Payer::Unknown) => Some(Err(budget.refusal(MemoryPool::Small, bytes))),
+            (None, Payer::Unknown) => Some(Err(budget.refusal(MemoryPool::Small, *holder, bytes))),
             (None, Payer::Administrator(_)) => Some(Ok(budget.overdraw(*holder, bytes))),
             (None, Payer::Tenant(_)) => None,
         }

@@ -5,8 +5,8 @@
 //! | pool | holds | when it is full |
 //! |---|---|---|
 //! | small | calls of at most 64 KiB, and all calls of unknown callers | a call uses the next two pools |
-//! | immediate | messages, HTTP/2 windows, and whatever else cannot wait | `throttled` |
-//! | queued | what gRPC requests grow into, and the chunks of gets | the call waits, and is `throttled` after a while |
+//! | immediate | messages, HTTP/2 windows, the items of gets, and whatever else cannot wait | `throttled` |
+//! | queued | what other gRPC requests grow into, and the chunks of gets | the call waits, and is `throttled` after a while |
 //!
 //! A call that waits thus holds nothing of the pool for which it waits, unless it is a stream with several requests.
 //!
@@ -28,10 +28,10 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-pub use call::{CallMemory, Payer};
+pub use call::{CallMemory, Payer, WaitingMemory};
 use ledger::{MemoryHolder, PoolLedger};
+pub use stalls::ClientPace;
 use stalls::StalledClients;
-pub use stalls::{ClientPace, ClientWait};
 
 /// The size of a small call. Each connection gets this much even if all pools are full.
 const SMALL_BYTES: u64 = 64 << 10;
@@ -92,7 +92,7 @@ impl MemoryBudget {
 
     fn take(self: &Arc<Self>, holder: MemoryHolder, bytes: u64) -> Result<MemoryCharge> {
         let pool = MemoryPool::Immediate;
-        self.try_take(pool, holder, bytes).ok_or_else(|| self.refusal(pool, bytes))
+        self.try_take(pool, holder, bytes).ok_or_else(|| self.refusal(pool, holder, bytes))
     }
 
     fn try_take(self: &Arc<Self>, pool: MemoryPool, holder: MemoryHolder, bytes: u64) -> Option<MemoryCharge> {
@@ -117,7 +117,7 @@ impl MemoryBudget {
             }
             if bytes > ledger.largest_charge() {
                 drop(pools);
-                return Err(self.refusal(pool, bytes));
+                return Err(self.refusal(pool, holder, bytes));
             }
             let (granted, charge) = oneshot::channel();
             pools.waiting.retain(|waiting| !waiting.granted.is_closed());
@@ -125,13 +125,13 @@ impl MemoryBudget {
             charge
         };
         while Instant::now() < until {
-            self.stalls.close_largest();
+            self.stalls.close_largest(holder.client);
             let search_at = until.min(Instant::now() + SEARCH_EVERY);
             if let Ok(charge) = tokio::time::timeout_at(search_at, &mut charge).await {
-                return charge.map_err(|_| self.refusal(pool, bytes));
+                return charge.map_err(|_| self.refusal(pool, holder, bytes));
             }
         }
-        Err(self.refusal(pool, bytes))
+        Err(self.refusal(pool, holder, bytes))
     }
 
     fn enter(
@@ -146,13 +146,16 @@ impl MemoryBudget {
     }
 
     /// Returns the error for a charge that does not fit, and makes room for its next attempt.
-    fn refusal(&self, pool: MemoryPool, bytes: u64) -> Error {
+    fn refusal(&self, pool: MemoryPool, holder: MemoryHolder, bytes: u64) -> Error {
         let largest = self.pools.lock().ledgers[pool as usize].largest_charge();
         let error = if bytes > largest {
             let message = "the call needs more memory than one call may have: split it, or raise the server's limit";
             Error::new(ErrorKind::TooLarge, message).with("max", largest)
         } else {
-            self.stalls.close_largest();
+            // What stalled clients hold is almost all in the other pools.
+            if pool != MemoryPool::Small {
+                self.stalls.close_largest(holder.client);
+            }
             let message = "the running calls use all memory that this client may have: try again";
             Error::new(ErrorKind::Throttled, message).retry_after(RETRY_AFTER)
         };

@@ -1,6 +1,6 @@
 //! Takes memory back from clients that have stopped in the middle of a message, or do not read their replies.
 //!
-//! Only closing a connection frees all its buffers. That happens only while other calls lack memory and stalled clients hold much
+//! Only closing a connection frees all its buffers. That happens only while other clients lack memory and stalled ones hold much
 //! of it, so a paused client can usually continue.
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,6 +21,8 @@ pub struct ClientPace {
     /// Identifies the connection.
     pub(super) number: u64,
     waiting: Mutex<WaitingBytes>,
+    /// What the connection pays for the windows of its uploads, which belong to no single call.
+    pub window_bytes: AtomicU64,
     listed: Once,
     /// Cancelled when the connection must be closed.
     pub is_in_the_way: CancellationToken,
@@ -37,6 +39,7 @@ impl Default for ClientPace {
         Self {
             number: NEXT_NUMBER.fetch_add(1, Ordering::Relaxed),
             waiting: Mutex::new(WaitingBytes { bytes: 0, since: Instant::now() }),
+            window_bytes: AtomicU64::new(0),
             listed: Once::new(),
             is_in_the_way: CancellationToken::new(),
         }
@@ -48,23 +51,17 @@ impl ClientPace {
         self.waiting.lock().since = Instant::now();
     }
 
+    /// Notes that a call has advanced, and how its bytes that wait for the client have changed.
+    pub(super) fn replace_waiting(&self, before: u64, after: u64) {
+        let mut waiting = self.waiting.lock();
+        waiting.bytes = waiting.bytes - before + after;
+        waiting.since = Instant::now();
+    }
+
     fn stalled_bytes(&self) -> u64 {
         let waiting = self.waiting.lock();
-        if waiting.since.elapsed() >= STALLED_AFTER { waiting.bytes } else { 0 }
-    }
-}
-
-/// Memory that waits for a client to send or to read, until this value is dropped.
-pub struct ClientWait {
-    pace: Arc<ClientPace>,
-    bytes: u64,
-}
-
-impl Drop for ClientWait {
-    fn drop(&mut self) {
-        let mut waiting = self.pace.waiting.lock();
-        waiting.bytes -= self.bytes;
-        waiting.since = Instant::now();
+        let is_stalled = waiting.bytes > 0 && waiting.since.elapsed() >= STALLED_AFTER;
+        if is_stalled { waiting.bytes + self.window_bytes.load(Ordering::Relaxed) } else { 0 }
     }
 }
 
@@ -79,23 +76,24 @@ impl StalledClients {
         Self { tolerated_bytes: budget_bytes / STALLED_SHARE, paces: Mutex::default() }
     }
 
-    pub fn begin_wait(&self, pace: &Arc<ClientPace>, bytes: u64) -> ClientWait {
+    pub fn watch(&self, pace: &Arc<ClientPace>) {
         pace.listed.call_once(|| {
             let mut paces = self.paces.lock();
             paces.retain(|pace| pace.strong_count() > 0);
             paces.push(Arc::downgrade(pace));
         });
-        let mut waiting = pace.waiting.lock();
-        waiting.bytes += bytes;
-        waiting.since = Instant::now();
-        ClientWait { pace: Arc::clone(pace), bytes }
     }
 
-    /// Closes the stalled connections that hold the most, until the rest is tolerable.
-    pub fn close_largest(&self) {
+    /// Closes the stalled connections that hold the most, until the rest is tolerable. If the connection that needs the memory is
+    /// stalled itself, it would make no better use of it, so none is closed.
+    pub fn close_largest(&self, needed_by: u64) {
         let paces: Vec<_> = self.paces.lock().iter().filter_map(Weak::upgrade).collect();
         let mut stalled: Vec<_> = paces.iter().map(|pace| (pace.stalled_bytes(), pace)).collect();
-        stalled.retain(|(bytes, pace)| *bytes > 0 && !pace.is_in_the_way.is_cancelled());
+        stalled.retain(|(bytes, _)| *bytes > 0);
+        if stalled.iter().any(|(_, pace)| pace.number == needed_by) {
+            return;
+        }
+        stalled.retain(|(_, pace)| !pace.is_in_the_way.is_cancelled());
         stalled.sort_unstable_by_key(|(bytes, _)| *bytes);
         let mut kept = 0;
         for (bytes, pace) in stalled {

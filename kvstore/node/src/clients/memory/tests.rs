@@ -104,3 +104,27 @@ async fn only_stalled_clients_that_hold_much_are_closed_and_only_when_memory_is_
     assert!(moving.take(60 * MIB).is_none());
     assert_eq!(closed(), [true, false, false, false]);
 }
+
+#[tokio::test]
+async fn a_call_with_many_unsent_replies_counts_once_until_the_last_is_sent() {
+    let budget = MemoryBudget::new(320 * MIB);
+    let clients = [(); 2].map(|()| TestClient::of(&budget, tenant(1)));
+    let calls = [clients[0].take(5 * MIB).unwrap(), clients[1].take(30 * MIB).unwrap()];
+    let mut waits: Vec<_> = calls.iter().cycle().take(20).map(CallMemory::wait_for_client).collect();
+    waits.truncate(18);
+    tokio::time::sleep(STALLED_AFTER).await;
+    assert!(TestClient::of(&budget, tenant(1)).take(70 * MIB).is_none());
+    assert_eq!(clients.each_ref().map(|client| client.pace.is_in_the_way.is_cancelled()), [false, true]);
+}
+
+#[tokio::test]
+async fn no_connection_is_closed_for_a_stalled_client_or_an_unknown_caller() {
+    let budget = MemoryBudget::new(320 * MIB);
+    let clients = [(); 2].map(|()| TestClient::of(&budget, tenant(1)));
+    let calls = clients.each_ref().map(|client| client.take(30 * MIB).unwrap());
+    let _waits = calls.each_ref().map(CallMemory::wait_for_client);
+    tokio::time::sleep(STALLED_AFTER).await;
+    assert_eq!(calls[0].take(60 * MIB).unwrap_err().kind(), ErrorKind::Throttled);
+    assert!(!TestClient::of(&budget, Payer::Unknown).take_all(MIB).is_empty());
+    assert!(clients.iter().all(|client| !client.pace.is_in_the_way.is_cancelled()));
+}

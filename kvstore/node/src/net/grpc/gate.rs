@@ -33,7 +33,6 @@ use crate::net::listener::MAX_UNAUTHENTICATED_BYTES;
 const STANDARD_SERVICES: &str = "/grpc.";
 /// This call can have its token in its message.
 const HELLO: &str = "/kvkeep.v1.Blocks/Hello";
-const GET: &str = "/kvkeep.v1.Blocks/Get";
 const ADMIN_SERVICE: &str = "/kvkeep.v1.Admin/";
 /// Longest name of a method in the audit log, in bytes.
 const MAX_NAME_BYTES: usize = 64;
@@ -111,7 +110,7 @@ impl Gate {
         mut end: BoxFuture<'static, Status>,
     ) -> Result<Response<Body>, Status> {
         let memory: CallMemory = super::extension(request.extensions())?;
-        let budget = (request.uri().path() != GET).then(|| Arc::clone(&self.api.clients.memory));
+        let budget = (request.uri().path() != requests::GET).then(|| Arc::clone(&self.api.clients.memory));
         tokio::select! {
             biased;
             status = &mut end => Err(status),

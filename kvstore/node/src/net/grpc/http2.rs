@@ -85,7 +85,7 @@ impl Http2Server {
         let connection = Arc::clone(accepted.connection());
         let via = connection.via;
         let gate = Arc::clone(&self.gate);
-        let windows = StreamWindows::default();
+        let windows = StreamWindows::new(Arc::clone(&connection.pace));
         let service = hyper::service::service_fn(move |mut request: Request<Incoming>| {
             request.extensions_mut().insert(Arc::clone(&connection));
             request.extensions_mut().insert(windows.clone());

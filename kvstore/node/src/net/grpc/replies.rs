@@ -13,7 +13,7 @@ use tonic::body::Body;
 use tonic::codegen::http::HeaderMap;
 
 use super::rights::refusal;
-use crate::clients::memory::{CallMemory, ClientWait, MemoryBudget};
+use crate::clients::memory::{CallMemory, MemoryBudget, WaitingMemory};
 
 /// hyper takes the next reply of a stream while fewer bytes than this are queued.
 pub const SEND_BUFFER_BYTES: usize = 256 << 10;
@@ -81,7 +81,7 @@ impl hyper::body::Body for ChargedReplies {
 struct UnsentReply {
     data: Bytes,
     call: Arc<RepliesOfCall>,
-    _wait: Option<ClientWait>,
+    _wait: Option<WaitingMemory>,
 }
 
 impl AsRef<[u8]> for UnsentReply {

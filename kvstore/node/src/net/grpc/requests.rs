@@ -30,6 +30,7 @@ const CALL_BYTES: u64 = 16 << 10;
 const MAX_WAIT: Duration = Duration::from_secs(10);
 /// A message begins with a flag for compression, and four bytes for its length.
 pub(super) const HEAD_BYTES: usize = 5;
+pub(super) const GET: &str = "/kvkeep.v1.Blocks/Get";
 /// The methods that leave messages unread while they wait for the store.
 const UPLOADS: [&str; 2] = ["/kvkeep.v1.Blocks/Put", "/kvkeep.v1.Blocks/Write"];
 
@@ -60,6 +61,7 @@ pub fn charge(api: &Api, head: &mut Parts, body: Body, payer: Payer) -> Result<B
         memory,
         charged_bytes: 0,
         charged_growth: 0,
+        is_get: head.uri.path() == GET,
         _window: window,
     };
     let pieces = stream::try_unfold(requests, |mut requests| async move {
@@ -79,6 +81,7 @@ struct ChargedRequests {
     memory: CallMemory,
     charged_bytes: u64,
     charged_growth: u64,
+    is_get: bool,
     _window: Option<OpenWindow>,
 }
 
@@ -109,7 +112,10 @@ impl ChargedRequests {
         }
         if message.head_len == HEAD_BYTES && message.left == 0 {
             let growth = std::mem::take(message).size.map_or(0, |size| size.call_bytes());
-            self.memory.wait_for(raise(&mut self.charged_growth, growth)).await.map_err(refusal)?;
+            let more = raise(&mut self.charged_growth, growth);
+            // A get waits for the memory of its chunks later, and must then hold nothing of that pool.
+            let charged = if self.is_get { self.memory.take(more) } else { self.memory.wait_for(more).await };
+            charged.map_err(refusal)?;
         }
         Ok(Some(piece))
     }

@@ -159,7 +159,7 @@ impl DramEvictor {
         let mut freed = std::pin::pin!(self.storage.slot_freed.notified());
         loop {
             freed.as_mut().enable();
-            let need = SlotNeed { tenant, len, deadline, seen_reclaims: self.reclaimer.reclaims() };
+            let need = SlotNeed { tenant, len, deadline, seen_reclaims: self.reclaimer.reclaims(), has_waited: waited };
             let no_room = match self.storage.arena.reserve(tenant, len, purpose) {
                 Ok(slot) => {
                     self.wake.notify_one();
@@ -224,6 +224,11 @@ impl DramEvictor {
         match reclaimed {
             Reclaimed::Progress => return true,
             Reclaimed::NotYet => return false,
+            Reclaimed::OthersTurn => {
+                return hint != ReclaimHint::OtherSizes
+                    && self.has_waited_enough(need)
+                    && self.reclaimer.free_slot_of(tenant, len);
+            }
             Reclaimed::Blocked | Reclaimed::NoCandidate => {}
         }
         if has_quota {
@@ -239,6 +244,17 @@ impl DramEvictor {
         *freed_in_vain = 0;
         // If nothing can be evicted of those who exceed their share, the tenant loses blocks of its own.
         evict(VictimChoice::Any) > 0 || evict(VictimChoice::For(tenant)) > 0
+    }
+
+    /// Whether a tenant should reuse a slot of its own instead of waiting for its turn to get more memory. Within a quota, that is
+    /// the last resort. A call without any time to wait is the end of a partly granted put, whose client asks again.
+    fn has_waited_enough(&self, need: &SlotNeed) -> bool {
+        let is_late = tokio::time::Instant::now() >= need.deadline;
+        if self.quotas.dram_rights(need.tenant, need.len).is_guaranteed {
+            need.has_waited && is_late
+        } else {
+            need.has_waited || is_late
+        }
     }
 
     /// Drops a DRAM copy, unless a client reads it.

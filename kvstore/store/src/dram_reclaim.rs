@@ -5,7 +5,7 @@
 //! memory with such a part is passed over before anything is evicted for it.
 //!
 //! Leased parts have nowhere to go if their file is the last one of their tenant. If all the memory that a quota lacks is in such files,
-//! the quota prevails, and the file with the fewest leased parts is evicted.
+//! the quota prevails, and the file with the fewest leased parts is evicted. It also prevails over the reservations of stalled writers.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -45,6 +45,8 @@ pub(super) struct SlotNeed {
     pub(super) deadline: Instant,
     /// [`DramReclaimer::reclaims`] before the refusal.
     pub(super) seen_reclaims: u64,
+    /// The call has waited for this slot before.
+    pub(super) has_waited: bool,
 }
 
 /// Result of an attempt to empty memory.
@@ -52,8 +54,10 @@ pub(super) struct SlotNeed {
 pub(super) enum Reclaimed {
     /// Something has changed: reserve again.
     Progress,
-    /// Another task, or a running read or write, must end first.
+    /// Another task of this tenant, or a running read or write, must end first.
     NotYet,
+    /// Memory is being emptied for another tenant, which can take as long as moving a whole file.
+    OthersTurn,
     /// There is memory that the tenant could get, but parts that must stay keep all of it.
     Blocked,
     /// The others have no memory to spare.
@@ -81,6 +85,8 @@ pub(super) struct DramReclaimer {
     quotas: Arc<QuotaAccounts>,
     /// Lets one task at a time empty memory. Otherwise each of a tenant's waiting puts could choose another file.
     turn: Semaphore,
+    /// The tenant that has taken the turn last.
+    turn_of: Mutex<Option<TenantId>>,
     reclaims: AtomicU64,
     /// The tenant whose search has last found everything blocked, and when it may search again.
     blocked: Mutex<Option<(TenantId, Instant)>>,
@@ -92,6 +98,7 @@ impl DramReclaimer {
             victims,
             quotas: Arc::clone(quotas),
             turn: Semaphore::new(1),
+            turn_of: Mutex::default(),
             reclaims: AtomicU64::new(0),
             blocked: Mutex::default(),
         }
@@ -108,7 +115,14 @@ impl DramReclaimer {
 
     /// Empties the cheapest memory that can become such a slot.
     pub(super) async fn reclaim(&self, need: &SlotNeed) -> Reclaimed {
-        let Ok(_turn) = self.turn.try_acquire() else { return Reclaimed::NotYet };
+        let _turn = {
+            let mut turn_of = self.turn_of.lock();
+            let Ok(turn) = self.turn.try_acquire() else {
+                return if *turn_of == Some(need.tenant) { Reclaimed::NotYet } else { Reclaimed::OthersTurn };
+            };
+            *turn_of = Some(need.tenant);
+            turn
+        };
         if self.reclaims() != need.seen_reclaims {
             return Reclaimed::Progress;
         }
@@ -123,7 +137,7 @@ impl DramReclaimer {
         match reclaimed {
             Reclaimed::Progress => _ = self.reclaims.fetch_add(1, Ordering::Release),
             Reclaimed::Blocked => *self.blocked.lock() = Some((need.tenant, began + began.elapsed() * SEARCH_PAUSE)),
-            Reclaimed::NotYet | Reclaimed::NoCandidate => {}
+            Reclaimed::NotYet | Reclaimed::OthersTurn | Reclaimed::NoCandidate => {}
         }
         reclaimed
     }
@@ -136,6 +150,7 @@ impl DramReclaimer {
         let mut awaited = None;
         let mut crowded = HashMap::<TenantId, u32>::new();
         let mut leased = Vec::new();
+        let mut stalled = HashSet::new();
         for candidate in candidates {
             // A short wait for one tenant's reads must not cost another tenant its memory.
             if awaited.is_some_and(|owner| owner != candidate.owner)
@@ -148,7 +163,7 @@ impl DramReclaimer {
                     awaited = Some(candidate.owner);
                     refusal = Reclaimed::NotYet;
                 }
-                (Some(busy), is_fresh) if is_fresh || busy >= GIVE_UP_AFTER => {}
+                (Some(busy), is_fresh) if is_fresh || busy >= GIVE_UP_AFTER => _ = stalled.insert(candidate.owner),
                 _ => {
                     let mut staying = self.parts(&candidate);
                     staying.retain(|part| part.must_stay);
@@ -161,6 +176,13 @@ impl DramReclaimer {
                     }
                 }
             }
+        }
+        stalled.remove(&need.tenant);
+        if rights.is_guaranteed
+            && refusal == Reclaimed::Blocked
+            && self.quotas.end_stalled_reservations(&stalled, self.victims.clock.monotonic())
+        {
+            return Err(Reclaimed::Progress);
         }
         if crowded.is_empty() || refusal == Reclaimed::NotYet {
             return Err(refusal);
@@ -285,6 +307,9 @@ impl DramReclaimer {
         let copied = target.bytes_mut().map(|bytes| bytes.copy_from_slice(&source));
         drop(source);
         let Ok(to) = copied.and_then(|()| target.publish(&meta)) else { return false };
+        if part.place.is_none() {
+            self.victims.write_queue.note_move(&part.id);
+        }
         // A reader that finds the old slot freed searches again, and gets this lock only when the directory has the new one.
         let mut directory = storage.directory.lock();
         let current =

@@ -53,7 +53,7 @@ impl DramVictims {
             (freed, demoted) = (freed + batch.bytes, demoted + batch.parts.len());
             let Some(victim) = batch.undecided else { break };
             if victim.continues_below {
-                self.write_queue.write_later(&self.storage.arena, &victim.parts, true);
+                self.write_queue.write_later(&self.storage, &victim.parts, true);
             }
             let is_dirty = |p: &Located| p.place.is_none() && self.write_queue.is_dirty(&p.id, p.version);
             if victim.parts.iter().any(is_dirty) {

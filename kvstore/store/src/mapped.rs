@@ -80,7 +80,8 @@ impl BlockStore {
         Ok(mapped)
     }
 
-    /// The same for single parts. The lease must cover each of them.
+    /// The same for single parts. The lease must cover each of them. Quotas can limit or shorten a lease, so on a server with quotas,
+    /// the stored parts that it lacks are `loading`: a get still finds them.
     ///
     /// # Errors
     /// As [`Self::map_blocks`].
@@ -91,10 +92,14 @@ impl BlockStore {
             let mut wanted = Vec::with_capacity(reads.len());
             {
                 let directory = self.storage.directory.lock();
+                let has_quotas = !directory.quotas().list().is_empty();
                 for (item, PartRead { id, key, version, .. }) in (first..).zip(reads) {
                     let held = directory.leases().lease_holds(lease, &id.digest);
                     let found = directory.locate(&id.digest, id.group, id.rank);
-                    let found = found.filter(|found| held && version.is_none_or(|version| version == found.version));
+                    let found = found.filter(|found| version.is_none_or(|version| version == found.version));
+                    let found = found
+                        .filter(|_| held || has_quotas)
+                        .map(|found| Located { slot: found.slot.filter(|_| held), ..found });
                     let key = key.as_ref().map_or(&[][..], Key::as_bytes);
                     wanted.push(PartToLocate { item, id: *id, key, found });
                 }

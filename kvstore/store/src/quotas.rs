@@ -4,7 +4,7 @@
 //! durable, or not on NVMe yet, the put waits and is then refused. Reads are never refused: they can exceed the quota in DRAM.
 //! [`QuotaAccounts`] keeps the accounts. `DurableSpace` and the evictors of the two tiers enforce them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -189,6 +189,16 @@ impl QuotaAccounts {
         let has_revoked = directory.leases_mut().revoke_excess(level);
         directory.leases_mut().set_capacity(capacity);
         has_revoked
+    }
+
+    /// Takes back DRAM for a quota from the stalled writers of these tenants. `false`: they have none that can be taken.
+    pub(super) fn end_stalled_reservations(&self, tenants: &HashSet<TenantId>, now: kvkeep_core::Instant) -> bool {
+        if tenants.is_empty() {
+            return false;
+        }
+        let ended = self.reservations.lock().end_stalled(tenants, now, SLICE_KEYS);
+        self.storage.counters.reservations_abandoned.add(ended as u64);
+        ended > 0
     }
 
     pub(super) fn count_evicted(&self, tenant: TenantId, level: Level, bytes: u64) {

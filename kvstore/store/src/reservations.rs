@@ -11,8 +11,9 @@
 //! A writer without progress for `limits.stall_ms` has stalled. Its reservations stay valid, but move to an account of their own, so
 //! that the other clients can reserve as much as before. If that account has no room for them, they end once another put lacks memory.
 //! Moving costs the writer nothing, so while a put lacks memory, a much shorter pause is enough for that.
+//! A single slot keeps its whole file of the arena, so stalled reservations also end if a quota needs the files of their tenant.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -398,6 +399,19 @@ impl<S> Reservations<S> {
         let theirs = Vec::from_iter(self.by_writer.range(first..=last).take(max).map(|(_, _, id)| *id));
         theirs.iter().for_each(|id| self.end(*id));
         theirs.len()
+    }
+
+    /// Abandons at most `max` reservations of the stalled writers of these tenants, and returns how many. Those whose slot is lent, or
+    /// held by a write call, stay, because their end would not free it.
+    pub(super) fn end_stalled(&mut self, tenants: &HashSet<TenantId>, now: Instant, max: usize) -> usize {
+        let can_end = |entry: &ReservationEntry<S>| {
+            now.since(entry.writer.last_progress(now)) >= self.stall_after
+                && tenants.contains(&entry.writer.caller.tenant)
+                && matches!(&entry.state, ReservationState::Idle(idle) if idle.slot.is_some() && idle.lent.is_none())
+        };
+        let ids = Vec::from_iter(self.entries.iter().filter(|(_, entry)| can_end(entry)).take(max).map(|(id, _)| *id));
+        ids.iter().for_each(|id| self.forget(*id));
+        ids.len()
     }
 
     /// Looks at no more than `max` reservations that may have expired or stalled. Returns how many it has abandoned.

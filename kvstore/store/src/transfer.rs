@@ -77,7 +77,7 @@ impl BlockStore {
             next = slice.before;
         }
         parts.reverse();
-        self.write_queue.write_later(&self.storage.arena, &parts, false)
+        self.write_queue.write_later(&self.storage, &parts, false)
     }
 
     /// Memory for a part of another node. `None`: there is no free memory.

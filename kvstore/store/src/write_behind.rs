@@ -74,6 +74,7 @@ impl WriteBehind {
     ) {
         tasks.spawn(Arc::clone(self).write_queued(tasks.clone(), jobs));
         if has_adopted && self.storage.nvme.is_some() {
+            self.queue.record_moves();
             tasks.spawn(Arc::clone(self).queue_adopted(tasks.clone()));
         }
     }
@@ -101,7 +102,7 @@ impl WriteBehind {
         let mut postponed = self.postponed.lock();
         while let Some(id) = postponed.front() {
             match self.storage.locate(id) {
-                Some(part) if !self.queue.write_later(&self.storage.arena, &[part], false) => return,
+                Some(part) if !self.queue.write_later(&self.storage, &[part], false) => return,
                 Some(_) => {}
                 None => self.storage.counters.write_behind_dropped.one(),
             }
@@ -152,19 +153,27 @@ impl WriteBehind {
 
     /// Queues parts from the arena of the last run that NVMe does not have.
     async fn queue_adopted(self: Arc<Self>, tasks: Tasks) {
-        for (n, slot) in self.storage.arena.slots().enumerate() {
+        let in_slots = self.storage.arena.slots().map(|slot| Some(self.storage.arena.pin(slot)?.meta().ok()?.id));
+        let moved = std::iter::once_with(|| self.queue.take_moves()).flatten().map(Some);
+        for (n, id) in in_slots.chain(moved).enumerate() {
             if tasks.stopping().is_cancelled() {
                 return;
             }
             if n.is_multiple_of(SLICE_KEYS) {
                 tokio::task::yield_now().await;
             }
-            let Some(meta) = self.storage.arena.pin(slot).and_then(|p| p.meta().ok()) else { continue };
-            let found = self.storage.locate(&meta.id);
-            if found.is_some_and(|f| f.slot == Some(slot) && f.place.is_none()) {
+            if let Some((meta, slot)) = id.and_then(|id| self.unqueued(&id)) {
                 self.push(&meta, slot, true, self.queue.keep_in_dram(&meta)).await;
             }
         }
+    }
+
+    /// The DRAM copy of a part that is neither on NVMe nor on its way there.
+    fn unqueued(&self, id: &PartId) -> Option<(PartMeta, SlotRef)> {
+        let found =
+            self.storage.locate(id).filter(|found| found.place.is_none() && !self.queue.is_dirty(id, found.version))?;
+        let pinned = self.storage.pin_copy(id, found.version, found.slot?)?;
+        Some((pinned.meta().ok()?, pinned.slot()))
     }
 }
 

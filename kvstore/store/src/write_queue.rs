@@ -13,6 +13,7 @@ use kvkeep_tiers::dram::Arena;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
+use super::storage::Storage;
 use super::write_pacing::WritePacing;
 
 /// Bytes per permit of the semaphore, which counts in u32.
@@ -55,6 +56,8 @@ pub(super) struct WriteQueue {
     queue: mpsc::UnboundedSender<WriteBehindJob>,
     dirty: DirtyParts,
     pacing: Mutex<WritePacing>,
+    /// While the arena of the last run is searched for unwritten parts: those that have changed their slot, which the search may miss.
+    moved: Mutex<Option<HashSet<PartId>>>,
 }
 
 impl WriteQueue {
@@ -69,6 +72,7 @@ impl WriteQueue {
             queue,
             dirty: Arc::default(),
             pacing: Mutex::default(),
+            moved: Mutex::default(),
         };
         (Arc::new(behind), jobs)
     }
@@ -89,6 +93,23 @@ impl WriteQueue {
     /// Bytes that are queued or being written.
     pub(super) fn dirty_bytes(&self) -> u64 {
         self.max_bytes.saturating_sub(self.bytes.available_permits() as u64 * UNIT)
+    }
+
+    /// Records moves until [`Self::take_moves`].
+    pub(super) fn record_moves(&self) {
+        *self.moved.lock() = Some(HashSet::new());
+    }
+
+    /// Notes that a part which NVMe lacks is about to leave its slot for another.
+    pub(super) fn note_move(&self, id: &PartId) {
+        if let Some(moved) = self.moved.lock().as_mut() {
+            moved.insert(*id);
+        }
+    }
+
+    /// Stops recording moves, and returns their parts.
+    pub(super) fn take_moves(&self) -> HashSet<PartId> {
+        self.moved.lock().take().unwrap_or_default()
     }
 
     /// Notes that a client puts blocks.
@@ -136,12 +157,15 @@ impl WriteQueue {
 
     /// Queues those parts that are only in DRAM. `then_drop`: they are dropped there after the write. `false`: the queue is full, so
     /// the remaining ones are not queued, and can be dropped at once.
-    pub(super) fn write_later(&self, arena: &Arena, parts: &[Located], then_drop: bool) -> bool {
+    pub(super) fn write_later(&self, storage: &Storage, parts: &[Located], then_drop: bool) -> bool {
         for part in parts.iter().filter(|part| part.place.is_none()) {
             let Some(slot) = part.slot.filter(|_| !self.is_dirty(&part.id, part.version)) else {
                 continue;
             };
-            let Some(meta) = arena.pin(slot).and_then(|pinned| pinned.meta().ok()) else { continue };
+            let Some(meta) = storage.pin_copy(&part.id, part.version, slot).and_then(|pinned| pinned.meta().ok())
+            else {
+                continue;
+            };
             let permits = self.permits(meta.len);
             let Ok(bytes) = Arc::clone(&self.bytes).try_acquire_many_owned(permits) else { return false };
             let dirty = self.keep_in_dram(&meta);

@@ -4,10 +4,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kvkeep_client::sessions::{Append, OpenSession};
-use kvkeep_client::{Call, Client, LookupQuery, MappedPrefix, Namespace, Put, Retention, TransportPreference};
-use kvkeep_core::{Durability, LeaseId, PartStatus, Tier};
-use kvkeep_tests::{Node, Options, address_to_keep, http, layouts, leaks, payload, rounds, seeds};
+use kvkeep_client::{Call, Client, LookupQuery, MappedPrefix, Namespace, Put, Retention, TransportPreference, convert};
+use kvkeep_core::{Durability, InstanceId, LeaseId, PartStatus, Tier};
+use kvkeep_proto::v1;
+use kvkeep_proto::v1::envelope::Message;
+use kvkeep_tests::raw_block::RawBlock;
+use kvkeep_tests::{Node, Options, address_to_keep, http, layouts, leaks, payload, raw, rounds, seeds};
 use kvkeep_waiting::{eventually, patience};
+use kvkeep_wire::mapped_table;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use rand::{Rng as _, SeedableRng as _};
@@ -40,7 +44,8 @@ impl Host {
         tokens.push(format!("ops {} admin", token("ops")));
         let metrics = address_to_keep();
         let arguments = ["--policy", policy, "--metrics-listen", &metrics].map(String::from).to_vec();
-        let mut options = Options { tokens, dram_bytes, arguments, ..Options::default() };
+        let limits = "reservation_ms = 600000\n".into();
+        let mut options = Options { tokens, dram_bytes, arguments, limits, ..Options::default() };
         match nvme_bytes {
             0 => options.arguments.push("--no-nvme".into()),
             bytes => options.nvme_bytes = bytes,
@@ -62,6 +67,14 @@ impl Host {
         });
         let ns = super::namespace(&client.await, &layouts::plain(part_bytes)).await;
         Tenant { ns, part_bytes, prefixes: Vec::new() }
+    }
+
+    /// A connection of a tenant without the SDK.
+    async fn raw(&self, name: &str) -> RawBlock {
+        let mut block = RawBlock::unix(&self.node).await;
+        let hello = v1::HelloRequest { token: token(name), ..raw::hello(InstanceId(rand::random())) };
+        assert_eq!(block.call(Message::Hello(hello)).await.unwrap().error, None);
+        block
     }
 
     async fn wait_for_writes(&self) {
@@ -225,6 +238,54 @@ async fn a_lease_beyond_the_common_share_reports_which_blocks_it_lacks() {
     let unleased = large.map(&large.prefixes[55]).await;
     assert_eq!((unleased.found.prefix_blocks, unleased.parts.len()), (1, 0));
     large.assert_has(&keys).await;
+}
+
+#[tokio::test]
+async fn a_map_reports_stored_blocks_that_a_limited_lease_lacks_as_loading() {
+    let (host, large) = full_host().await;
+    host.set_quota(Tier::Dram, 32 * MIB).await;
+    let mut block = host.raw(TENANTS[1]).await;
+    let handle = Some(convert::handle_to_proto(large.ns.handle));
+    let keys = large.prefixes.concat();
+    let lease = Some(v1::LeaseOptions { ttl_ms: convert::millis_to_proto(LEASE) });
+    let query = v1::LookupQuery { handle, keys: keys.clone(), lease, ..Default::default() };
+    let reply = block.call(Message::Lookup(v1::LookupRequest { ctx: None, queries: vec![query] })).await.unwrap();
+    let Some(Message::LookupReply(found)) = reply.message else { panic!("{reply:?}") };
+    let lease = found.results[0].lease.unwrap();
+    assert!((1..32).contains(&lease.blocks), "{lease:?}");
+
+    let wanted = [&keys[0], &keys[55], &payload::prefix(99, 1)[0]].map(Bytes::clone);
+    let items = wanted.map(|key| v1::GetItem { key, ..Default::default() }).to_vec();
+    let map = v1::MapRequest { handle, items, lease_id: lease.lease_id, ..Default::default() };
+    let reply = block.call(Message::Map(map)).await.unwrap();
+    let Some(Message::MapReply(v1::MapReply { parts: Some(parts) })) = reply.message else { panic!("{reply:?}") };
+    let statuses = Vec::from_iter(mapped_table::from_proto(&parts).unwrap().map(|part| part.status));
+    assert_eq!(statuses, [PartStatus::Hit, PartStatus::Loading, PartStatus::Miss]);
+}
+
+#[tokio::test]
+async fn a_quota_is_available_although_a_stalled_writer_has_a_slot_in_each_file() {
+    let host = Host::start(64 * MIB, 0, "lru").await;
+    host.set_quota(Tier::Dram, 40 * MIB).await;
+    let mut large = host.tenant(TENANTS[1], MIB).await;
+    let mut frozen = host.raw(TENANTS[1]).await;
+    for key in payload::prefix(99, 7) {
+        for _ in 0..7 {
+            large.store(1).await;
+        }
+        let part = v1::PutPart { length: MIB, ..Default::default() };
+        let reserve = v1::ReserveRequest {
+            handle: Some(convert::handle_to_proto(large.ns.handle)),
+            blocks: vec![v1::PutBlock { key, parts: vec![part], token_ids: Vec::new() }],
+            ..Default::default()
+        };
+        assert_eq!(frozen.call(Message::Reserve(reserve)).await.unwrap().error, None);
+    }
+    leaks::wait_for_stats(&host.admin, "the writer has stalled", |stats| {
+        stats.counters["kvkeep_stalled_bytes"] == 7 * MIB
+    })
+    .await;
+    host.fill_quota(Tier::Dram, 40 * MIB, 256 * KIB).await;
 }
 
 #[tokio::test]

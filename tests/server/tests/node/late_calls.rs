@@ -142,7 +142,8 @@ async fn a_release_is_repeated_after_the_server_was_unreachable() {
     setup.node.pause();
     client.ping().await.unwrap_err();
     client.post_release(lease, &Call::default()).await;
-    ns.lookup(&LookupQuery { release: Some(other), ..LookupQuery::of(Vec::new()) }, &Call::default()).await.unwrap();
+    let releasing = LookupQuery { release: Some(other), ..LookupQuery::default() };
+    ns.lookup(&releasing, &Call::default()).await.unwrap_err();
     setup.node.resume();
     setup.nothing_is_held("the leases and their pins end").await;
 }
@@ -157,7 +158,7 @@ async fn a_repeated_release_does_not_end_the_next_lease_of_its_request() {
     let lease = async || ns.lookup_mapped(&query, &Call::default()).await.unwrap().found.lease_id().ok_or("a miss");
     let first = eventually("the first lease", lease).await;
     // With no time, the release is not sent, and is left to the background.
-    client.release(&[], &[request_id], &Call::default().within(Duration::ZERO)).await.unwrap();
+    client.release(&[], &[request_id], &Call::default().within(Duration::ZERO)).await.unwrap_err();
     let second = eventually("the second lease", lease).await;
     assert_ne!(first, second);
     assert_eq!(setup.leases().await, 1);

@@ -85,7 +85,8 @@ class Oracle:
         return call.began <= moment <= ended and not is_absent
 
     def _is_same_prefix(self, one: Call, other: Call) -> bool:
-        first, second = self._roles[one.actor], self._roles[other.actor]
+        first = self._roles[one.actor]
+        second = self._roles[other.actor]
         return one.name == other.name and first.model == second.model and bool({*first.ranks} & {*second.ranks})
 
     def _bytes(self, put: Call) -> int:

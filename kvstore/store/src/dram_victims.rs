@@ -50,7 +50,8 @@ impl DramVictims {
                 break;
             }
             let batch = self.demote(bytes - freed, choice);
-            (freed, demoted) = (freed + batch.bytes, demoted + batch.parts.len());
+            freed += batch.bytes;
+            demoted += batch.parts.len();
             let Some(victim) = batch.undecided else { break };
             if victim.continues_below {
                 self.write_queue.write_later(&self.storage, &victim.parts, true);

@@ -433,7 +433,8 @@ class WorkerSide:
                 # The other call may never finish, and a put that must keep its blocks does not give way.
                 self._start_save(put.save, keep=True)
                 continue
-            stored, kept = put.blocks, done.put_result.kept if done.put_result is not None else 0
+            stored = put.blocks
+            kept = done.put_result.kept if done.put_result is not None else 0
             for parts in put.parts:
                 kept -= parts
                 if kept < 0:

@@ -60,7 +60,13 @@ pub(crate) async fn with_timeout<T>(
             Err(_) => break,
         }
     }
-    Err(io::ErrorKind::TimedOut.into())
+    // After this process was paused, the runtime notices its timers before its sockets.
+    tokio::task::yield_now().await;
+    tokio::select! {
+        biased;
+        result = step => result,
+        () = std::future::ready(()) => Err(io::ErrorKind::TimedOut.into()),
+    }
 }
 
 #[cfg(test)]

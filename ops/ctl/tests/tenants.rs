@@ -166,6 +166,9 @@ async fn a_mistyped_tenant_is_removed_for_good_and_one_in_use_is_not() {
     for tenant in ["amce", "mace", "acme", "former"] {
         assert_says(&node, OPS, &format!("tenant set-quota {tenant} --nvme 1MiB"), 0, tenant);
     }
+    let admin = node.client_with(|config| config.token = Some(OPS.into())).await.admin();
+    let padded = admin.set_quota("acme ", Some(1 << 20), None, &Call::default()).await;
+    assert_eq!(padded.unwrap_err().kind(), ErrorKind::Refused(CoreKind::InvalidArgument));
     assert_says(&node, OPS, "tenant remove amce --dry-run", 0, "nothing was changed");
     let before = node.client_with(|config| {
         config.token = Some(OPS.into());

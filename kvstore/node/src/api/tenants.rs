@@ -50,6 +50,10 @@ impl CatalogueApi {
             return Err(Error::new(ErrorKind::InvalidArgument, "the request has no quota: set one for dram or nvme"));
         }
         check_printable([&*request.tenant])?;
+        if request.tenant.trim() != request.tenant && self.catalogue.tenant_id(&request.tenant).is_none() {
+            let message = "the name of a tenant cannot begin or end with a space";
+            return Err(Error::new(ErrorKind::InvalidArgument, message).with("tenant", format!("{:?}", request.tenant)));
+        }
         let tenant = self.namespaces.tenant(&request.tenant).await?;
         let known = self.catalogue.quotas().borrow().iter().find(|quota| quota.tenant == tenant).copied();
         let mut quota = known.unwrap_or(TenantQuota { tenant, bytes: [None; 2] });

@@ -254,18 +254,24 @@ impl Commit<'_> {
         let durability = reservation.meta.durability;
         // A durable part becomes visible only when it is durable. Otherwise a client could depend on a part that a power cut
         // removes.
-        if durability == Durability::Durable {
+        let mut raised = None;
+        while durability == Durability::Durable && part.inserted.is_none() && raised.is_none() {
             let (claim, found) = store.claims.claim(part.meta.id).await;
             // Another put may have stored the part since this one was reserved. Writing this one now would replace the other one
             // in the NVMe index.
-            if found.is_none() {
-                match store.nvme_writer.put_nvme(&claim, &part.meta, part.slot, WriteGoal::Durable).await {
-                    Ok((place, _grant)) => {
-                        part.place = Some(place);
-                        self.make_visible(&mut [(reservation, &mut part)]);
-                    }
-                    Err(error) => part.inserted = Some(Err(error)),
+            if found.is_some() {
+                drop(claim);
+                // If that part is evicted before it is durable, this one takes its place.
+                let result = self.raise(reservation).await;
+                raised = (result.is_ok() || !self.is_gone(reservation)).then_some(result);
+                continue;
+            }
+            match store.nvme_writer.put_nvme(&claim, &part.meta, part.slot, WriteGoal::Durable).await {
+                Ok((place, _grant)) => {
+                    part.place = Some(place);
+                    self.make_visible(&mut [(reservation, &mut part)]);
                 }
+                Err(error) => part.inserted = Some(Err(error)),
             }
         }
         let PublishedPart { meta, slot, place, dirty, inserted, .. } = part;
@@ -279,7 +285,15 @@ impl Commit<'_> {
         inserted.transpose()?;
         // This put has lost against another one of the same part. The stored bytes stay, with the higher one of both durabilities.
         store.counters.put_superseded_parts.one();
-        Ok(CommittedPart { superseded: true, ..self.raise(reservation).await? })
+        let raised = match raised {
+            Some(raised) => raised,
+            None => self.raise(reservation).await,
+        };
+        Ok(CommittedPart { superseded: true, ..raised? })
+    }
+
+    fn is_gone(&self, reservation: &Reservation) -> bool {
+        self.store.storage.locate(&reservation.meta.id).is_none()
     }
 
     /// Adds the promise of a put to a stored part.
@@ -290,7 +304,11 @@ impl Commit<'_> {
         let found = self.store.storage.locate(&id).ok_or_else(gone)?;
         let promise = self.store.promises.promise_now(reservation.meta.durability, retained_by, reservation.ttl);
         if reservation.meta.durability == Durability::Durable {
-            self.store.nvme_writer.make_durable(handle, id, promise).await?;
+            let made = self.store.nvme_writer.make_durable(handle, id, promise).await;
+            // The client has the bytes, so it can put an evicted part again at once.
+            made.map_err(
+                |error| if error.kind() == ErrorKind::Full && self.is_gone(reservation) { gone() } else { error },
+            )?;
         } else {
             self.store
                 .storage

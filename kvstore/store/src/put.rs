@@ -112,7 +112,7 @@ pub struct ReserveAnswer {
     pub answers: Vec<PartAnswer>,
     /// Number of blocks with an answer: the first ones of the request.
     pub granted_blocks: u32,
-    /// A lease over the blocks that are present.
+    /// A lease over the blocks that are present or need an upgrade.
     pub lease: Option<LeaseId>,
     /// Time in which renewed promises of present blocks were written to NVMe.
     pub disk_wait: Duration,
@@ -228,7 +228,7 @@ impl BlockStore {
                 }
                 break;
             }
-            if out.answers[before..].iter().any(|a| matches!(a, PartAnswer::Present { .. })) {
+            if out.answers[before..].iter().any(|a| matches!(a, PartAnswer::Present { .. } | PartAnswer::Upgrade(_))) {
                 present.push(digests[i]);
             }
             out.granted_blocks += 1;

@@ -118,3 +118,30 @@ async fn two_reserves_without_a_request_id_both_stay_valid_and_the_first_commit_
         assert_eq!((result.error, result.superseded), (None, is_second));
     }
 }
+
+/// The client sends no bytes for an upgrade, so the stored part must last until the commit.
+#[tokio::test]
+async fn a_part_that_waits_for_its_upgrade_is_not_evicted() {
+    let limits = "reservation_ms = 600000\nmax_lease_ttl_ms = 600000\n".into();
+    let node = Node::start(Options { dram_bytes: 64 * MIB, nvme_bytes: 64 * MIB, limits, ..Options::default() });
+    let ns = super::namespace(&node.client().await, &layouts::plain(MIB)).await;
+    let keys = payload::prefix(0, 1);
+    super::store(&ns, &keys, MIB as usize, Durability::Cached).await;
+    let mut raw = Raw::connect(&node).await;
+    let part = v1::PutPart { length: MIB, ..Default::default() };
+    let request = v1::ReserveRequest {
+        handle: Some(convert::handle_to_proto(ns.handle)),
+        blocks: vec![v1::PutBlock { key: keys[0].clone(), parts: vec![part], token_ids: Vec::new() }],
+        durability: convert::durability_to_proto(Durability::Durable),
+        ..Default::default()
+    };
+    let upgrade = raw::slots(raw.blocks.reserve(request).await.unwrap().get_ref())[0];
+    for prefix in 1..=24 {
+        let put = super::put_of(&payload::prefix(prefix, 8), MIB as usize, Durability::Cached);
+        ns.put(&Put { retention: Retention::Keep, priority: 1, ..put }, &Call::default().within(patience()))
+            .await
+            .unwrap();
+    }
+    assert_eq!(raw.commit(vec![(upgrade, Vec::new())]).await.unwrap().results[0].error, None);
+    assert_eq!(super::found(&ns, &keys, MIB as usize).await, 1);
+}

@@ -73,6 +73,13 @@ pub enum Fetched {
     Bad(Error),
 }
 
+impl Fetched {
+    /// Whether the part is stored, but DRAM had no slot for it.
+    pub fn has_found_no_room(&self) -> bool {
+        matches!(self, Self::No(PartStatus::Throttled, MissReason::Late))
+    }
+}
+
 /// The parts of a get that were in DRAM when it began. Reading them needs no further lock of the directory.
 #[derive(Debug)]
 pub struct PartsInDram(HashMap<PartId, Located>);
@@ -256,6 +263,8 @@ impl BlockStore {
     pub fn count(&self, fetched: &Fetched) {
         match fetched {
             Fetched::Hit { range, tier, .. } => self.served(*tier, range.len() as u64),
+            // The get repeats such a read, and counts the miss once.
+            _ if fetched.has_found_no_room() => {}
             Fetched::No(_, reason) => self.counters.missed(*reason),
             Fetched::Bad(_) => {}
         }

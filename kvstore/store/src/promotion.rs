@@ -61,6 +61,10 @@ impl Promoter {
     }
 
     async fn promote(&self, caller: Caller, found: &Located, key: Option<Key>) -> ReadOutcome {
+        // The part was stored under other settings, and waiting for a slot would not help.
+        if u64::from(found.len) > self.storage.arena.config().max_slot_bytes {
+            return ReadOutcome::No(PartStatus::Miss, MissReason::Io);
+        }
         let Some(mut slot) = self.evictor.slot_for_read(caller.tenant, found.handle.namespace, found.len).await else {
             return ReadOutcome::No(PartStatus::Throttled, MissReason::Late);
         };

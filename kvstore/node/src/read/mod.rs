@@ -17,12 +17,14 @@ mod remote;
 mod tier;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use kvkeep_core::{Handle, KvLayout, PartMeta, Result, Tier};
+use kvkeep_core::{Handle, KvLayout, MissReason, PartMeta, Result, Tier};
 use kvkeep_store::get::{Compare, Fetched, PartRead, PartsInDram};
 use kvkeep_store::lookup::{Lookup, LookupResult};
 use kvkeep_store::{BlockStore, Caller};
+use tokio::time::Instant;
 
 use crate::archive::Loads;
 use crate::cluster::{ClientMemory, RemoteBlocks};
@@ -34,6 +36,9 @@ use remote::RemoteTier;
 use tier::{PartSource, SlowTier, TierAnswer};
 
 pub(crate) use tier::{FurtherBlocks, ReadCall, WantedParts, WantedSession};
+
+/// The pause before a read that has found no slot in DRAM is repeated.
+const ROOM_RETRY: Duration = Duration::from_millis(5);
 
 /// Reads blocks from the fastest tier that has them.
 pub(crate) struct ReadPath {
@@ -74,6 +79,8 @@ pub(crate) struct ReadPlan {
     in_dram: PartsInDram,
     caller: Caller,
     handle: Handle,
+    /// Until then, a read that finds no slot in DRAM is repeated.
+    retry_until: Instant,
     /// Empty if this node has all parts.
     sources: Vec<Box<dyn PartSource>>,
 }
@@ -154,8 +161,17 @@ impl ReadPath {
     /// Decides which tiers a get reads from.
     pub fn plan(&self, call: ReadCall<'_>, wanted: WantedParts<'_>, layout: &KvLayout) -> ReadPlan {
         let (sizes, all_in_dram, in_dram) = self.blocks.sizes(wanted.reads);
-        let mut plan =
-            ReadPlan { sizes, all_in_dram, in_dram, caller: call.caller, handle: wanted.handle, sources: Vec::new() };
+        // Another node's get carries the parts of many clients, which must not wait behind one of them.
+        let retry_until = if call.is_node { Instant::now() } else { call.deadline };
+        let mut plan = ReadPlan {
+            sizes,
+            all_in_dram,
+            in_dram,
+            caller: call.caller,
+            handle: wanted.handle,
+            retry_until,
+            sources: Vec::new(),
+        };
         let tiers = self.tiers_for(call);
         if tiers.is_empty() || !plan.sizes.contains(&0) {
             return plan;
@@ -174,7 +190,24 @@ impl ReadPath {
     }
 
     /// Reads a part from the fastest tier that has it. A miss has the reason of the last tier that was asked.
+    ///
+    /// The store waits only briefly for a slot in DRAM, because its reads outlive their callers. The call itself can wait until its
+    /// deadline.
     pub async fn fetch(&self, plan: &ReadPlan, read: PartRead, compare: Compare) -> Fetched {
+        loop {
+            let fetched = self.fetch_once(plan, read.clone(), compare).await;
+            if !fetched.has_found_no_room() {
+                return fetched;
+            }
+            if Instant::now() >= plan.retry_until {
+                self.blocks.counters.missed(MissReason::Late);
+                return fetched;
+            }
+            tokio::time::sleep(ROOM_RETRY).await;
+        }
+    }
+
+    async fn fetch_once(&self, plan: &ReadPlan, read: PartRead, compare: Compare) -> Fetched {
         let mut miss = None;
         for source in &plan.sources {
             let Some(fetching) = source.fetch(&read) else { continue };

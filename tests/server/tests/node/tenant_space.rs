@@ -40,11 +40,15 @@ struct Host {
 impl Host {
     /// An NVMe tier of 0 bytes is off.
     async fn start(dram_bytes: u64, nvme_bytes: u64, policy: &str) -> Self {
+        Self::with_limits(dram_bytes, nvme_bytes, policy, "").await
+    }
+
+    async fn with_limits(dram_bytes: u64, nvme_bytes: u64, policy: &str, limits: &str) -> Self {
         let mut tokens = Vec::from_iter(TENANTS.map(|name| format!("{name} {}", token(name))));
         tokens.push(format!("ops {} admin", token("ops")));
         let metrics = address_to_keep();
         let arguments = ["--policy", policy, "--metrics-listen", &metrics].map(String::from).to_vec();
-        let limits = "reservation_ms = 600000\n".into();
+        let limits = format!("reservation_ms = 600000\n{limits}");
         let mut options = Options { tokens, dram_bytes, arguments, limits, ..Options::default() };
         match nvme_bytes {
             0 => options.arguments.push("--no-nvme".into()),
@@ -211,6 +215,28 @@ async fn nothing_is_evicted_for_files_in_which_a_client_reads_in_place() {
         assert!(prefix.parts[0].block.as_ref().unwrap().copy_to(&mut bytes));
         assert!(bytes == payload::block(&keys[0], MIB as usize));
     }
+}
+
+#[tokio::test]
+async fn a_get_waits_for_room_in_dram_until_its_deadline() {
+    let host = Host::with_limits(64 * MIB, 512 * MIB, "lru", "max_mapped_bytes = \"32MiB\"\n").await;
+    // A part that does not consist of whole pages always needs a slot.
+    let mut small = host.tenant(TENANTS[0], 8_000_000).await;
+    small.store(1).await;
+    let mut large = host.tenant(TENANTS[1], MIB).await;
+    for _ in 0..56 {
+        host.wait_for_writes().await;
+        large.store(1).await;
+    }
+    let mut mapped = Vec::new();
+    for keys in large.prefixes.iter().rev().step_by(2) {
+        mapped.push(large.map(keys).await);
+    }
+
+    let mut get = std::pin::pin!(small.assert_has(&small.prefixes[0]));
+    assert!(tokio::time::timeout(Duration::from_secs(1), &mut get).await.is_err(), "no file can be emptied");
+    large.release(mapped.iter().filter_map(|prefix| prefix.found.lease_id())).await;
+    get.await;
 }
 
 #[tokio::test]

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kvkeep_cluster::Patience;
-use kvkeep_core::{Error, ErrorKind, LeaseId, Result, TenantId};
+use kvkeep_core::{Error, ErrorKind, Result, TenantId};
 use kvkeep_proto::v1;
 use kvkeep_proto::v1::envelope::Message;
 use kvkeep_proto::v1::node_hello::{Calls, Purpose};
@@ -201,15 +201,6 @@ impl RemoteNode {
             tokio::time::sleep(STALL_POLL).await;
         }
         Ok(())
-    }
-
-    /// Ends a lease on the node, in the background. If this fails, it ends by itself.
-    pub(super) fn release(self: Arc<Self>, cluster: Arc<Cluster>, tenant: TenantId, lease: LeaseId) {
-        crate::tasks::spawn(async move {
-            let request = v1::ReleaseRequest { lease_ids: vec![lease.0], ..Default::default() };
-            let releasing = self.call(&cluster, tenant, Message::Release(request), Patience::Full);
-            let _ = tokio::time::timeout(DIAL_TIMEOUT, releasing).await;
-        });
     }
 
     /// Pings the node while it sends heartbeats, and closes unused connections, until it is removed or this one stops.

@@ -13,7 +13,7 @@
 //! Each arrow is a separate connection, so that a large transfer does not delay heartbeats. [`Cluster`] has these connections,
 //! and exists before the node is open: `identity` (who this node is, and the first message of a connection) -> `accept` -> `control` ->
 //! `calls` -> `snapshot` -> `join` -> `replicas` -> `overview`. [`ClusterMember`] adds the parts that need the blocks and the catalogue:
-//! `membership` (the members of the raft groups, with `raft_members`), `advertise`, `remote` (with `leases`, `rdma_links`, `search` and `transfer`),
+//! `membership` (the members of the raft groups, with `raft_members`), `advertise`, `remote` (with `leases`, `held_lease`, `rdma_links`, `search` and `transfer`),
 //! `prefix_moves` (which node keeps a prefix that two have), `spill` (with `cold_prefixes`), and `pooling` (with `placer`, `shared_policy` and
 //! `client_memory`).
 //!
@@ -25,6 +25,7 @@ mod calls;
 mod client_memory;
 pub(crate) mod cold_prefixes;
 mod control;
+mod held_lease;
 mod identity;
 mod join;
 mod leases;

@@ -12,6 +12,7 @@ use kvkeep_proto::v1::envelope::Message;
 use kvkeep_store::{BlockStore, Caller};
 use kvkeep_wire::convert;
 
+use super::held_lease::LeaseOnNode;
 use super::leases::{RemoteLease, RemoteLeases};
 use super::pooling::Pooling;
 use super::prefix_moves::PrefixMoves;
@@ -112,9 +113,8 @@ impl RemoteBlocks {
     pub(super) fn release(&self, leases: Vec<RemoteLease>) {
         for lease in leases {
             for (member, id) in lease.holders {
-                if let Some(node) = self.cluster.node(member) {
-                    node.release(Arc::clone(&self.cluster), lease.tenant, id);
-                }
+                let cluster = Arc::clone(&self.cluster);
+                drop(LeaseOnNode { cluster, member, tenant: lease.tenant, id: Some(id), ends: lease.ends });
             }
         }
     }

@@ -26,6 +26,7 @@ use kvkeep_wire::convert::{self, Context};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+use super::held_lease::LeaseOnNode;
 use super::leases::RemoteLease;
 use super::remote::RemoteBlocks;
 
@@ -115,12 +116,12 @@ impl PrefixSearch<'_> {
                 if start > prefix.blocks && prefix.blocks > from {
                     self.continue_here(&mut prefix, &mut id);
                 }
-                let Some(answer) = answer else {
+                let Some((answer, lease)) = answer else {
                     is_late = true;
                     members.retain(|other| *other != member);
                     continue;
                 };
-                leases.extend(answer.lease.map(|granted| (member, granted)));
+                leases.extend(lease);
                 let end = (start + answer.prefix_blocks as usize).min(digests.len());
                 if start <= prefix.blocks && end > prefix.blocks {
                     let bytes = answer.estimate.map_or(0, |estimate| estimate.bytes);
@@ -141,7 +142,7 @@ impl PrefixSearch<'_> {
         if is_late && prefix.blocks < digests.len() {
             prefix.reason = Some(MissReason::Late);
         }
-        self.hold(prefix, id, &leases)
+        self.hold(prefix, id, leases)
     }
 
     /// The time that the engine needs to compute the blocks in this range of indexes.
@@ -162,7 +163,7 @@ impl PrefixSearch<'_> {
         start: usize,
         saved: Duration,
         deadline: Instant,
-    ) -> (MemberId, usize, Option<v1::LookupResult>) {
+    ) -> (MemberId, usize, Option<(v1::LookupResult, Option<LeaseOnNode>)>) {
         let cluster = Arc::clone(&self.remote.cluster);
         let tenant = self.caller.tenant;
         let Some(node) = cluster.node(member) else { return (member, start, None) };
@@ -184,9 +185,15 @@ impl PrefixSearch<'_> {
         crate::tasks::spawn(async move {
             match node.call(&cluster, tenant, message, Patience::Brief).await {
                 Ok(Message::LookupReply(mut reply)) => {
-                    if let Err(Some(v1::LookupResult { lease: Some(late), .. })) = done.send(reply.results.pop()) {
-                        node.release(cluster, tenant, LeaseId(late.lease_id));
-                    }
+                    let Some(result) = reply.results.pop() else { return };
+                    let lease = result.lease.map(|granted| LeaseOnNode {
+                        cluster,
+                        member,
+                        tenant,
+                        id: Some(LeaseId(granted.lease_id)),
+                        ends: std::time::Instant::now() + Duration::from_millis(granted.ttl_ms.into()),
+                    });
+                    let _ = done.send((result, lease));
                 }
                 Ok(_) => {}
                 Err(error) => {
@@ -196,7 +203,7 @@ impl PrefixSearch<'_> {
             }
         });
         let answer = tokio::time::timeout_at(deadline.min(Instant::now() + timeout), asking).await;
-        (member, start, answer.ok().and_then(Result::ok).flatten())
+        (member, start, answer.ok().and_then(Result::ok))
     }
 
     /// Adds the blocks with which this node continues the prefix, also to the client's lease.
@@ -220,13 +227,12 @@ impl PrefixSearch<'_> {
     }
 
     /// Lets the leases of the other nodes end with the client's lease `id`.
-    fn hold(&self, mut prefix: RemotePrefix, id: LeaseId, granted: &[(MemberId, v1::GrantedLease)]) -> RemotePrefix {
-        let Some(ttl_ms) = granted.iter().map(|(_, lease)| lease.ttl_ms).min() else { return prefix };
-        let ttl = Duration::from_millis(ttl_ms.into());
+    fn hold(&self, mut prefix: RemotePrefix, id: LeaseId, granted: Vec<LeaseOnNode>) -> RemotePrefix {
+        let Some(ends) = granted.iter().map(|lease| lease.ends).min() else { return prefix };
+        let ttl = ends.saturating_duration_since(std::time::Instant::now());
         let Caller { instance, tenant, .. } = self.caller;
-        let holders = granted.iter().map(|(member, lease)| (*member, LeaseId(lease.lease_id))).collect();
+        let holders = granted.into_iter().filter_map(LeaseOnNode::keep).collect();
         let request = self.lookup.request_id.clone();
-        let ends = std::time::Instant::now() + ttl;
         prefix.is_relayed = prefix.holders.last().is_some_and(|holder| {
             let end = (&self.lookup.digests[prefix.blocks - 1]).into();
             let hit = RemoteHit { end, holder: *holder, bytes: prefix.bytes, request: request.clone() };

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt as _, stream};
-use kvkeep_core::{Digest, Durability, MemberId, MissReason, PartId, PartMeta, RequestId, Result, Tier};
-use kvkeep_store::BlockStore;
+use kvkeep_core::{Digest, Durability, LeaseId, MemberId, MissReason, PartId, PartMeta, RequestId, Result, Tier};
 use kvkeep_store::get::{Fetched, PartRead};
 use kvkeep_store::lookup::{Lookup, LookupResult};
+use kvkeep_store::{BlockStore, Caller};
 
 use super::tier::{FurtherBlocks, PartSource, ReadCall, SlowTier, TierAnswer, WantedParts, WantedSession};
 use crate::cluster::{ClientMemory, PrefixSearch, RemoteBlocks, RemoteGet};
@@ -28,6 +28,20 @@ pub(super) struct RemoteTier {
     pub(super) counters: Arc<NodeCounters>,
     /// The time to live of the lease that a restore takes on another node.
     pub(super) restore_lease: Duration,
+}
+
+/// The lease under which a restore copies blocks. It ends when it is dropped, because the client can cancel the restore.
+struct RestoreLease<'a> {
+    tier: &'a RemoteTier,
+    caller: Caller,
+    id: LeaseId,
+}
+
+impl Drop for RestoreLease<'_> {
+    fn drop(&mut self) {
+        self.tier.remote.release_leases(self.caller, &[self.id], &[]);
+        self.tier.blocks.leases.release(self.caller, &[self.id], &[]);
+    }
 }
 
 impl RemoteTier {
@@ -75,12 +89,9 @@ impl RemoteTier {
         // The lease ends with the copy, and not with the request.
         let leased = Lookup { lease: Some(self.restore_lease), request_id: RequestId::default(), ..lookup.clone() };
         let prefix = self.search(call, &leased, &found).run().await;
+        let _lease = prefix.lease.map(|(id, _)| RestoreLease { tier: self, caller, id });
         self.copy_blocks(call, wanted, (found.outcome.prefix_blocks..prefix.blocks as u32).collect(), &prefix.holders)
             .await;
-        if let Some((id, _)) = prefix.lease {
-            self.remote.release_leases(caller, &[id], &[]);
-            self.blocks.leases.release(caller, &[id], &[]);
-        }
         Ok(())
     }
 

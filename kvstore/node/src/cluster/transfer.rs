@@ -166,14 +166,17 @@ impl RemoteGet {
         sources.sort_by_key(|member| !likely.contains(member));
         let others = Vec::from_iter(likely.iter().filter(|member| !sources.contains(member)).copied());
         let mut arrival = Arrival::miss(MissReason::Unreachable);
+        let mut is_worth_a_retry = false;
         for member in sources.into_iter().chain(others).take(MAX_SOURCES) {
             let (Some(node), Some(why)) = (remote.cluster.node(member), why()) else { continue };
-            arrival = Arc::clone(remote).transfer(node, *tenant, *handle, id, *span, why).await;
-            if !matches!(arrival, Arrival::Read(ReadOutcome::No(PartStatus::Miss, _))) {
-                break;
+            match Arc::clone(remote).transfer(node, *tenant, *handle, id, *span, why).await {
+                Arrival::NoRoomAtHolder => is_worth_a_retry = true,
+                miss @ Arrival::Read(ReadOutcome::No(PartStatus::Miss, _)) => arrival = miss,
+                other => return other,
             }
         }
-        arrival
+        // The get repeats such a read until its deadline.
+        if is_worth_a_retry { Arrival::Read(ReadOutcome::No(PartStatus::Throttled, MissReason::Late)) } else { arrival }
     }
 
     /// Reads a part and keeps it in DRAM, unless this is being done already.
@@ -190,7 +193,7 @@ impl RemoteGet {
         let fetched = match self.transfer(read.id, || Some(PartUse::Relay(read.key.clone(), None))).await {
             Arrival::Relayed(meta, slot) => slot.and_then(|slot| pass_on(blocks, slot, *meta)),
             Arrival::Read(ReadOutcome::No(status, reason)) => Some(Fetched::No(status, reason)),
-            Arrival::Read(_) => None,
+            Arrival::Read(_) | Arrival::NoRoomAtHolder => None,
         };
         let fetched = fetched.unwrap_or(Fetched::No(PartStatus::Miss, MissReason::Io));
         blocks.count(&fetched);

@@ -1,6 +1,7 @@
 //! Tests of several nodes that form a cluster, with the real server.
 //!
 //! - `shared_cache` tests that each node finds and reads what the others have.
+//! - `holders` tests reads from a node that stalls or is short of memory.
 //! - `spread` tests prefixes whose pieces are on several nodes, and which node keeps them.
 //! - `pooled` tests where blocks go if the turns of conversations wander between hosts.
 //! - `failover` tests that clients and votes leave a node that is lost.
@@ -21,6 +22,7 @@ mod connections;
 mod copies;
 mod durable;
 mod failover;
+mod holders;
 mod life;
 mod mistakes;
 mod pooled;

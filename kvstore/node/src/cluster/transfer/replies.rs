@@ -84,22 +84,26 @@ impl ArrivingPart<'_> {
     }
 }
 
-/// The next reply of a get with the length of its payload, or the reason of a miss.
+/// The next reply of a get with the length of its payload, or else how the part has ended.
 async fn next_reply(
     connection: &mut CallConnection,
     call: u64,
-) -> Result<Result<(v1::GetReply, usize), MissReason>, CallError> {
+) -> Result<Result<(v1::GetReply, usize), Arrival>, CallError> {
     let (envelope, payload) = connection.next(call).await?;
     let reply = match envelope {
         v1::Envelope { error: Some(detail), .. } => return Err(CallError::Refused(Box::new(detail))),
         v1::Envelope { message: Some(Message::GetReply(reply)), .. } => reply,
         _ => return Err(violation("the answer to a get has the wrong type")),
     };
-    if matches!(convert::status_from_proto(reply.status), Ok(PartStatus::Hit)) {
+    let status = convert::status_from_proto(reply.status);
+    if matches!(status, Ok(PartStatus::Hit)) {
         return Ok(Ok((reply, payload)));
     }
     connection.frames.skip(payload).await?;
-    Ok(Err(convert::reason_opt_from_proto(reply.reason).unwrap_or(MissReason::Evicted)))
+    Ok(Err(match (status, convert::reason_opt_from_proto(reply.reason)) {
+        (Ok(PartStatus::Throttled), Some(MissReason::Late)) => Arrival::NoRoomAtHolder,
+        (_, reason) => Arrival::miss(reason.unwrap_or(MissReason::Evicted)),
+    }))
 }
 
 /// Reads one part. The first reply has its properties, each reply the next bytes.
@@ -112,7 +116,7 @@ pub(super) async fn read_part(
 ) -> Result<HolderAnswer, CallError> {
     let (mut reply, mut payload) = match next_reply(connection, call).await? {
         Ok(first) => first,
-        Err(reason) => return Ok(HolderAnswer::Ended(Arrival::miss(reason))),
+        Err(ended) => return Ok(HolderAnswer::Ended(ended)),
     };
     let meta =
         meta(blocks, part, tenant, &reply).ok_or_else(|| violation("the first reply for a part is incomplete"))?;
@@ -144,7 +148,7 @@ pub(super) async fn read_part(
         }
         (reply, payload) = match next_reply(connection, call).await? {
             Ok(next) => next,
-            Err(reason) => return Ok(HolderAnswer::Ended(Arrival::miss(reason))),
+            Err(ended) => return Ok(HolderAnswer::Ended(ended)),
         };
     }
     let ArrivingPart { meta, memory, at, sums } = arriving;

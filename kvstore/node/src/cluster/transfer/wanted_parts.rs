@@ -39,6 +39,8 @@ impl PartUse {
 pub(super) enum Arrival {
     /// The part is stored, or has not arrived.
     Read(ReadOutcome),
+    /// The other node has the part, but its DRAM had no slot for it.
+    NoRoomAtHolder,
     /// The verified bytes are in this slot, or else in the client's memory.
     Relayed(Box<PartMeta>, Option<Reserved>),
 }
@@ -49,7 +51,11 @@ impl Arrival {
     }
 
     pub(super) fn stored(self) -> ReadOutcome {
-        if let Self::Read(outcome) = self { outcome } else { ReadOutcome::Again }
+        match self {
+            Self::Read(outcome) => outcome,
+            Self::NoRoomAtHolder => ReadOutcome::No(PartStatus::Miss, MissReason::Late),
+            Self::Relayed(..) => ReadOutcome::Again,
+        }
     }
 }
 

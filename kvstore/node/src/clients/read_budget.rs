@@ -190,10 +190,13 @@ mod tests {
         let budgets = ReadBudgets::new(64 * MIB, 8 * MIB, 1);
         let [first, second, third] = [1, 2, 3].map(|n| budgets.of(InstanceId([n; 16]), RankId(0), TenantId(n.into())));
         let hold = |budget: &ReadBudget| Vec::from_iter(std::iter::from_fn(|| budget.charge(64 << 10).now_or_never()));
-        let _held = [hold(&first), hold(&second)];
+        let held = [hold(&first), hold(&second)];
         let mut waiting = Box::pin(first.charge(MIB));
         assert!((&mut waiting).now_or_never().is_none());
         assert!(third.charge(64 << 10).now_or_never().is_some());
         assert!(budgets.are_short_for(first.tenant) && !budgets.are_short_for(third.tenant));
+        drop(held);
+        assert!(waiting.now_or_never().is_some());
+        assert!(!budgets.are_short_for(first.tenant));
     }
 }

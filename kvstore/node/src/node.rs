@@ -295,7 +295,7 @@ impl Node {
                 () = self.blocks.stopping().cancelled() => return,
                 _ = every.tick() => {}
             }
-            for instance in self.clients.instances.take_ended(Instant::now()) {
+            for instance in self.clients.instances.live.take_ended(Instant::now()) {
                 self.end_instance(instance);
             }
             if published.elapsed() >= METRICS_EVERY {

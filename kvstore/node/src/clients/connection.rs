@@ -1,22 +1,17 @@
-//! Connections and engine instances. A hello ties an instance to its connection, and the instance then ends when its last connection
-//! has been closed for a grace period. Its leases and reservations end then, too. HTTP/2 keep-alives detect silent clients.
-//!
-//! The block protocol requires a hello. A gRPC call needs none, because its library replaces connections without telling the program.
-//! Such a call holds its instance for as long as anything that it takes can last.
+//! The connections of clients: how many are admitted, and who has said hello on each. HTTP/2 keep-alives detect silent clients.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::fmt;
-use std::hash::{BuildHasher as _, RandomState};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use kvkeep_core::{Error, ErrorKind, InstanceId, Result, Role, TenantId};
 use parking_lot::Mutex;
-use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use super::callers::{Callers, TokenUse};
+use super::instances::LiveInstances;
 use super::memory::ClientPace;
 use crate::config::MAX_NODE_CONNECTIONS;
 
@@ -28,12 +23,8 @@ const SILENT_SHARE: u32 = 4;
 /// This share of the connections is kept for the Unix socket, so that an operator can connect even if the network uses all
 /// others.
 const UNIX_SHARE: u32 = 16;
-/// Calls cannot name a further instance while there are this many.
-const MAX_INSTANCES: u64 = 16_384;
 /// Administrators can have this many connections beyond the limit, so that tenants cannot keep them out.
 const ADMIN_CONNECTIONS: u32 = 16;
-/// The same for the instances that their calls name.
-const ADMIN_INSTANCES: u64 = 1024;
 
 /// The budget for which a connection counts.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -161,7 +152,7 @@ impl Connection {
         let mut counted_for = self.counted_for.lock();
         if counted_for.is_none() && self.hello().is_none() {
             self.check_budget(role)?;
-            self.instances.count_untied(tenant, role)?;
+            self.instances.live.count_untied(tenant, role)?;
             *counted_for = Some(tenant);
         }
         self.callers.accept(token);
@@ -180,7 +171,7 @@ impl Connection {
 
     fn uncount(&self) {
         if let Some(tenant) = self.counted_for.lock().take() {
-            self.instances.untied.lock().entry(tenant).and_modify(|connections| *connections -= 1);
+            self.instances.live.uncount_untied(tenant);
         }
     }
 
@@ -204,10 +195,10 @@ impl Connection {
             return check(said);
         }
         self.check_budget(hello.role)?;
-        self.instances.joined(hello).await?;
+        self.instances.live.joined(hello.instance, hello.tenant, hello.role, hello.is_node).await?;
         // If two hellos arrive at the same time, only one is recorded and counted.
         if self.hello.set((hello, token)).is_err() {
-            self.instances.left(hello.instance);
+            self.instances.live.left(hello.instance);
             return self.hello().map_or(Ok(()), check);
         }
         self.uncount();
@@ -232,7 +223,7 @@ fn other_hello() -> Error {
 impl Drop for Connection {
     fn drop(&mut self) {
         if let Some(hello) = self.hello() {
-            self.instances.left(hello.instance);
+            self.instances.live.left(hello.instance);
         }
         self.uncount();
         self.instances.count_of(self.budget).fetch_sub(1, Ordering::Relaxed);
@@ -255,42 +246,16 @@ pub struct Instances {
     max_connections: u32,
     /// Connections over the network that have not authenticated, oldest first.
     silent: Mutex<VecDeque<Weak<Connection>>>,
-    grace: Duration,
-    live: Mutex<LiveInstances>,
-    /// The number of each tenant's connections that have no hello.
-    untied: Mutex<HashMap<TenantId, u32>>,
-    /// Derives the instance of each tenant.
-    secret: RandomState,
-    /// Notified when an instance has ended completely.
-    ended: Notify,
-}
-
-type LiveInstances = HashMap<InstanceId, Live>;
-
-struct Live {
-    tenant: TenantId,
-    connections: u32,
-    /// `None` while it has a connection.
-    ends: Option<Instant>,
-    /// The instance is ending.
-    ending: bool,
-    /// Its connections do not count for its tenant.
-    is_node: bool,
-}
-
-impl Live {
-    fn of(tenant: TenantId) -> Self {
-        Self { tenant, connections: 0, ends: None, ending: false, is_node: false }
-    }
+    /// The instances themselves.
+    pub live: LiveInstances,
 }
 
 impl Instances {
     /// `grace`: time between the end of the last connection of an instance and the end of the instance.
     pub fn new(max_connections: u32, grace: Duration) -> Arc<Self> {
         let changed = Mutex::new(Instant::now());
-        let (open, live, ended) = (AtomicU32::new(0), Mutex::default(), Notify::new());
         Arc::new(Self {
-            open,
+            open: AtomicU32::new(0),
             of_clients: AtomicU32::new(0),
             of_nodes: AtomicU32::new(0),
             of_admins: AtomicU32::new(0),
@@ -298,11 +263,7 @@ impl Instances {
             changed,
             max_connections,
             silent: Mutex::default(),
-            grace,
-            live,
-            untied: Mutex::default(),
-            secret: RandomState::new(),
-            ended,
+            live: LiveInstances::new(max_connections, grace),
         })
     }
 
@@ -391,134 +352,6 @@ impl Instances {
         // The order matters: a closed connection writes `changed` before it changes `open`.
         (self.open.load(Ordering::Acquire) == 0).then(|| now.saturating_duration_since(*self.changed.lock()))
     }
-
-    /// The instance of a tenant's calls that name none. Clients cannot guess it.
-    pub fn of_tenant(&self, tenant: TenantId) -> InstanceId {
-        let [high, low] = [0, 1].map(|half| u128::from(self.secret.hash_one((tenant, half))));
-        InstanceId((high << 64 | low).to_le_bytes())
-    }
-
-    /// Keeps the instance of a call for this time, unless a hello ties it to a connection.
-    ///
-    /// # Errors
-    /// `Conflict` if it belongs to another tenant; `Throttled` if there are too many instances.
-    pub async fn hold(&self, instance: InstanceId, tenant: TenantId, role: Role, time: Duration) -> Result<()> {
-        self.change(instance, tenant, |live| {
-            if !live.contains_key(&instance) && instance != self.of_tenant(tenant) {
-                let of_tenant = live.values().filter(|l| l.tenant == tenant).count() as u64;
-                let beyond = if role == Role::Admin { ADMIN_INSTANCES } else { 0 };
-                if live.len() as u64 >= MAX_INSTANCES + beyond
-                    || of_tenant >= TenantId::max_share(MAX_INSTANCES) + beyond
-                {
-                    let message =
-                        "calls have named too many instances: use one `kvkeep-instance` for each engine, or none";
-                    return Err(Error::new(ErrorKind::Throttled, message).with("max", MAX_INSTANCES));
-                }
-            }
-            let entry = live.entry(instance).or_insert(Live::of(tenant));
-            if entry.connections == 0 {
-                entry.ends = Some(Instant::now() + time);
-            }
-            Ok(())
-        })
-        .await
-    }
-
-    /// Changes or adds an instance of a tenant. If the instance is ending at the moment, this waits for the end, which would
-    /// otherwise remove the new leases of the instance, too.
-    async fn change(
-        &self,
-        instance: InstanceId,
-        tenant: TenantId,
-        change: impl FnOnce(&mut LiveInstances) -> Result<()>,
-    ) -> Result<()> {
-        loop {
-            // This must come before the look at the instance, so that no notification is missed.
-            let ended = self.ended.notified();
-            {
-                let mut live = self.live.lock();
-                match live.get(&instance) {
-                    Some(entry) if entry.ending => {}
-                    Some(entry) if entry.tenant != tenant => {
-                        let message = "this instance belongs to another tenant: draw another instance id";
-                        return Err(Error::new(ErrorKind::Conflict, message));
-                    }
-                    _ => return change(&mut live),
-                }
-            }
-            ended.await;
-        }
-    }
-
-    /// Counts a connection of an instance.
-    async fn joined(&self, ClientHello { instance, tenant, role, is_node, .. }: ClientHello) -> Result<()> {
-        self.change(instance, tenant, |live| {
-            if !is_node {
-                let own = live.get(&instance).map_or(0, |entry| entry.connections);
-                // An instance can have half of the connections, but always one for control calls and one for blocks.
-                if own >= (self.max_connections / 2).max(2) {
-                    return Err(self.too_many(own));
-                }
-                self.check_share(live, tenant, role)?;
-            }
-            let entry = live.entry(instance).or_insert(Live { is_node, ..Live::of(tenant) });
-            entry.connections += 1;
-            entry.ends = None;
-            Ok(())
-        })
-        .await
-    }
-
-    fn count_untied(&self, tenant: TenantId, role: Role) -> Result<()> {
-        let live = self.live.lock();
-        self.check_share(&live, tenant, role)?;
-        *self.untied.lock().entry(tenant).or_default() += 1;
-        Ok(())
-    }
-
-    /// Checks that a tenant may have one more connection.
-    fn check_share(&self, live: &LiveInstances, tenant: TenantId, role: Role) -> Result<()> {
-        let tied: u32 = live.values().filter(|l| l.tenant == tenant && !l.is_node).map(|l| l.connections).sum();
-        let all = tied + self.untied.lock().get(&tenant).unwrap_or(&0);
-        let is_full =
-            role != Role::Admin && all > 0 && u64::from(all) >= TenantId::max_share(self.max_connections.into());
-        if is_full { Err(self.too_many(all)) } else { Ok(()) }
-    }
-
-    fn too_many(&self, connections: u32) -> Error {
-        metrics::counter!("kvkeep_connections_refused_total").increment(1);
-        let message = "this client has too many connections: close some, or raise listen.max_connections on the server";
-        Error::new(ErrorKind::Throttled, message)
-            .with("connections", connections)
-            .with("listen.max_connections", self.max_connections)
-    }
-
-    fn left(&self, instance: InstanceId) {
-        if let Some(entry) = self.live.lock().get_mut(&instance) {
-            entry.connections -= 1;
-            if entry.connections == 0 {
-                entry.ends = Some(Instant::now() + self.grace);
-            }
-        }
-    }
-
-    /// Returns the instances whose time is over. The caller must end them, and call [`Self::ended`] for each.
-    pub fn take_ended(&self, now: Instant) -> Vec<InstanceId> {
-        let over = |l: &Live| !l.ending && l.ends.is_some_and(|ends| now >= ends);
-        let mut live = self.live.lock();
-        let mut ended = Vec::new();
-        for (id, instance) in live.iter_mut().filter(|(_, l)| over(l)) {
-            instance.ending = true;
-            ended.push(*id);
-        }
-        ended
-    }
-
-    /// Must be called when an instance has ended completely. It can connect again afterwards.
-    pub fn ended(&self, instance: InstanceId) {
-        self.live.lock().remove(&instance);
-        self.ended.notify_waiters();
-    }
 }
 
 #[cfg(test)]
@@ -546,10 +379,10 @@ mod tests {
             connection.say_hello(hello(1), None).await.unwrap();
         }
         drop(a);
-        assert!(all.take_ended(Instant::now() + Duration::from_secs(60)).is_empty());
+        assert!(all.live.take_ended(Instant::now() + Duration::from_secs(60)).is_empty());
         drop(b);
-        assert!(all.take_ended(Instant::now()).is_empty());
-        assert_eq!(all.take_ended(Instant::now() + Duration::from_secs(60)), vec![InstanceId([1; 16])]);
+        assert!(all.live.take_ended(Instant::now()).is_empty());
+        assert_eq!(all.live.take_ended(Instant::now() + Duration::from_secs(60)), vec![InstanceId([1; 16])]);
         assert_eq!(all.open(), 0);
     }
 
@@ -561,14 +394,14 @@ mod tests {
         before.say_hello(hello(1), None).await.unwrap();
         drop(before);
         let later = Instant::now() + Duration::from_secs(60);
-        assert_eq!(all.take_ended(later), vec![InstanceId([1; 16])]);
+        assert_eq!(all.live.take_ended(later), vec![InstanceId([1; 16])]);
         let back = all.admit(via).unwrap();
         let greeting = back.say_hello(hello(1), None);
         let mut greeting = std::pin::pin!(greeting);
         assert!(futures_util::poll!(&mut greeting).is_pending(), "what it is given now, its end would take");
-        all.ended(InstanceId([1; 16]));
+        all.live.ended(InstanceId([1; 16]));
         greeting.await.unwrap();
-        assert!(all.take_ended(later).is_empty(), "it is here again");
+        assert!(all.live.take_ended(later).is_empty(), "it is here again");
     }
 
     #[tokio::test]
@@ -644,7 +477,7 @@ mod tests {
         b.say_hello(ClientHello { tenant: TenantId(7), ..hello(1) }, None).await.unwrap_err();
         assert!(b.hello().is_none());
         drop(b);
-        assert!(all.take_ended(Instant::now()).is_empty(), "the other's end is not this one's");
+        assert!(all.live.take_ended(Instant::now()).is_empty(), "the other's end is not this one's");
     }
 
     #[test]
@@ -659,34 +492,6 @@ mod tests {
         assert!(call(2).is_some());
         open.pop();
         assert!(call(1).is_some());
-    }
-
-    #[tokio::test]
-    async fn instances_that_calls_name_are_limited_and_end_by_time() {
-        let all = Instances::new(8, Duration::ZERO);
-        let hour = Duration::from_secs(3600);
-        let id = |n: u64| InstanceId(u128::from(n).to_le_bytes());
-        let share = TenantId::max_share(MAX_INSTANCES);
-        all.live.lock().extend((1..share).map(|n| (id(n), Live::of(TenantId(1)))));
-        let hold = async |instance, tenant| {
-            all.hold(instance, TenantId(tenant), Role::Write, hour).await.map_err(|e| e.kind())
-        };
-        assert_eq!(hold(id(0), 1).await, Ok(()));
-        assert_eq!(hold(id(0), 2).await, Err(ErrorKind::Conflict));
-        assert_eq!(hold(id(share), 1).await, Err(ErrorKind::Throttled));
-        assert_eq!(hold(id(share), 2).await, Ok(()));
-        assert_eq!(hold(all.of_tenant(TenantId(1)), 1).await, Ok(()));
-        assert!(all.take_ended(Instant::now() + hour / 2).is_empty());
-        assert_eq!(all.take_ended(Instant::now() + hour).len(), 3);
-    }
-
-    #[tokio::test]
-    async fn an_administrator_can_name_an_instance_after_tenants_have_named_all() {
-        let all = Instances::new(8, Duration::ZERO);
-        let id = |n: u64| InstanceId(u128::from(n).to_le_bytes());
-        all.live.lock().extend((1..=MAX_INSTANCES).map(|n| (id(n), Live::of(TenantId(n as u32 % 2)))));
-        all.hold(id(0), TenantId(2), Role::Write, Duration::ZERO).await.unwrap_err();
-        all.hold(id(0), TenantId(2), Role::Admin, Duration::ZERO).await.unwrap();
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Who is connected, and what each client may use.
 //!
-//! `connection` has the connections and engine instances, `callers` who shares a connection, `auth` their identities, and
-//! `regions` their memory. `read_budget`
+//! `connection` has the connections, `instances` the engines behind them, `callers` who shares a connection, `auth` their
+//! identities, and `regions` their memory. `read_budget`
 //! limits what gets hold of the DRAM tier, `memory` what calls need beside it, and `admission` refuses work while the node is overloaded. `audit`
 //! logs what operators do, `reload` reads changed tokens and certificates again, and `idle` notices when all clients have left.
 
@@ -11,6 +11,7 @@ pub(crate) mod auth;
 pub mod callers;
 pub mod connection;
 pub(crate) mod idle;
+pub mod instances;
 pub(crate) mod memory;
 pub(crate) mod old_clients;
 pub(crate) mod read_budget;
@@ -85,6 +86,6 @@ impl Clients {
     pub fn end_instance(&self, instance: InstanceId) {
         self.regions.end_instance(instance);
         self.read_budgets.end_instance(instance);
-        self.instances.ended(instance);
+        self.instances.live.ended(instance);
     }
 }

@@ -155,11 +155,11 @@ impl<'a> ArrivedCall<'a> {
             return Ok(*hello);
         }
         self.accept(identity, tenant)?;
-        let instance = named_instance.unwrap_or_else(|| api.clients.instances.of_tenant(tenant));
+        let instance = named_instance.unwrap_or_else(|| api.clients.instances.live.of_tenant(tenant));
         let limits = &api.config.limits;
         let longest_ms =
             u64::from(limits.max_deadline_ms) + u64::from(limits.max_lease_ttl_ms.max(limits.reservation_ms));
-        api.clients.instances.hold(instance, tenant, identity.role, Duration::from_millis(longest_ms)).await?;
+        api.clients.instances.live.hold(instance, tenant, identity.role, Duration::from_millis(longest_ms)).await?;
         Ok(ClientHello { instance, tenant, role: identity.role, is_node: false, is_untied: true, via: connection.via })
     }
 

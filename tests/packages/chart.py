@@ -1,9 +1,12 @@
 """Renders the Helm chart with helm:   chart.py CHART"""
 
 import json
+import shutil
 import subprocess
 import sys
+import tempfile
 import unittest
+from pathlib import Path
 
 import yaml
 
@@ -14,10 +17,14 @@ RDMA = {"devices": ["mlx5_0", "mlx5_1:2"], "resources": {"rdma/hca": 1}}
 CLAIM = {"persistentVolumeClaim": {"claimName": "shared"}}
 REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
 PREFERRED = "preferredDuringSchedulingIgnoredDuringExecution"
+FIRST_VALUES = [
+    *("mode", "dramGiB", "nvmeGiB", "cpu", "config", "image", "imagePullSecrets", "host", "replicas", "storageClass"),
+    *("tls", "tokens", "insecure", "ioUring", "annotations", "nodeSelector", "tolerations", "affinity"),
+]
 
 
-def helm(values):
-    command = ["helm", "template", "cache", CHART, "--values", "-"]
+def helm(values, chart=CHART):
+    command = ["helm", "template", "cache", chart, "--values", "-"]
     return subprocess.run(command, input=json.dumps(values), capture_output=True, text=True, timeout=60, check=False)
 
 
@@ -248,6 +255,95 @@ class Chart(unittest.TestCase):
                     result = helm(mode | values)
                     self.assertNotEqual(result.returncode, 0)
                     self.assertIn(message, result.stderr)
+
+    def test_a_majority_of_the_list_to_join_can_start_before_any_server_is_ready(self):
+        for replicas, listed in [(1, 1), (2, 2), (3, 3), ("5", 3)]:
+            names = [f"cache-{n}.cache-nodes.default.svc:7073" for n in range(listed)]
+            self.assertEqual(variables(STORAGE | {"replicas": replicas})["KVKEEP_JOIN"], ",".join(names))
+        objects = render(STORAGE)
+        self.assertEqual(objects["StatefulSet"]["spec"]["podManagementPolicy"], "Parallel")
+        self.assertTrue(objects["Service"]["spec"]["publishNotReadyAddresses"])
+
+    def test_a_fraction_from_the_command_line_gets_its_memory_and_volume(self):
+        as_text = render(STORAGE | {"dramGiB": "64.5", "nvmeGiB": "400.5"})
+        self.assertEqual(as_text, render(STORAGE | {"dramGiB": 64.5, "nvmeGiB": 400.5}))
+        [claim] = as_text["StatefulSet"]["spec"]["volumeClaimTemplates"]
+        self.assertEqual(claim["spec"]["resources"]["requests"], {"storage": "428Gi"})
+
+    def test_the_schema_refuses_unknown_names_and_wrong_forms(self):
+        for values, name in [
+            ({"requireCallToken": True}, "requireCallToken"),
+            ({"terminationGracePeriodSeconds": 300}, "terminationGracePeriodSeconds"),
+            ({"image": {"tags": "1"}}, "tags"),
+            ({"host": {"date": "/data"}}, "date"),
+            ({"cluster": {"secret": "cluster", "joins": ["a:7073"]}}, "joins"),
+            ({"gateway": {"egnine": "http://vllm:8000"}}, "egnine"),
+            ({"gateway": {"service": {"typ": "NodePort"}}}, "typ"),
+            ({"gateway": {"resources": {"request": {}}}}, "request"),
+            ({"gateway": {"replicas": "two"}}, "replicas"),
+            *(({"dramGiB": size}, "dramGiB") for size in ("64Gi", "64 GiB", "1,5", "064", -1, 64 << 30, True, None)),
+            ({"nvmeGiB": "1Ti"}, "nvmeGiB"),
+            ({"cpu": "2 cores"}, "cpu"),
+            ({"replicas": 2.5}, "replicas"),
+            ({"insecure": "false"}, "insecure"),
+            ({"requireCallTokens": "no"}, "requireCallTokens"),
+            ({"tls": True}, "tls"),
+            ({"tokens": "/etc/kvkeep/tokens"}, "tokens"),
+            ({"config": {"policy": "lru"}}, "config"),
+            ({"image": {"repository": "registry/kvkeep:1"}}, "repository"),
+            ({"image": {"pullPolicy": "always"}}, "pullPolicy"),
+            ({"imagePullSecrets": ["registry"]}, "imagePullSecrets"),
+            ({"host": {"data": "data"}}, "data"),
+            ({"nodeSelector": {"gpu": True}}, "gpu"),
+        ]:
+            with self.subTest(values=values):
+                result = helm(STORAGE | values)
+                self.assertNotEqual(result.returncode, 0)
+                self.assertIn(name, result.stderr)
+
+    def test_values_that_worked_without_the_schema_give_the_same_objects(self):
+        with tempfile.TemporaryDirectory() as folder:
+            shutil.unpack_archive(CHART, folder)
+            Path(folder, "kvkeep/values.schema.json").unlink()
+            for values in [
+                {"dramGiB": "64", "nvmeGiB": "1000", "cpu": "500m", "replicas": "5"},
+                {"dramGiB": 0.5, "nvmeGiB": 0, "cpu": 0.5, "replicas": 0},
+                {"cpu": None, "storageClass": None, "tokens": False, "gateway": None},
+                {"insecure": "true", "requireCallTokens": 1},
+                {"image": {"repository": "registry:5000/team/kvkeep", "tag": 1.5, "pullPolicy": ""}},
+                {"image": {"repository": "kvkeep@sha256", "tag": "0a" * 32}},
+                {"image": {"tag": f"v1_a-b@sha256:{'0a' * 32}"}, "imagePullSecrets": [{"name": "registry"}]},
+                {"cluster": {"secret": "cluster.a-1", "join": "a:7073,b:7073"}},
+                {"imagePullSecrets": {}, "annotations": [], "nodeSelector": "", "tolerations": {}},
+                {"x-anchor": {"a": 1}, "global": {"a": 1}},
+            ]:
+                for mode in ({}, STORAGE):
+                    with self.subTest(values=mode | values):
+                        result = helm(mode | values)
+                        self.assertEqual(result.returncode, 0, result.stderr)
+                        self.assertEqual(result.stdout, helm(mode | values, f"{folder}/kvkeep").stdout)
+
+    def test_the_values_of_the_first_chart_are_enough(self):
+        # With --reuse-values, they replace the defaults.
+        with tempfile.TemporaryDirectory() as folder:
+            shutil.unpack_archive(CHART, folder)
+            file = Path(folder, "kvkeep/values.yaml")
+            defaults = yaml.safe_load(file.read_text())
+            first = {name: defaults[name] for name in FIRST_VALUES} | {"cluster": {"secret": "", "join": []}}
+            file.write_text(json.dumps(first))
+            for mode in ({}, STORAGE):
+                result = helm(mode, file.parent)
+                self.assertEqual(result.stdout, helm(mode).stdout, result.stderr)
+
+    def test_another_chart_can_depend_on_it(self):
+        dependency = {"name": "kvkeep", "version": "*", "alias": "cache", "condition": "cache.enabled"}
+        with tempfile.TemporaryDirectory() as folder:
+            shutil.unpack_archive(CHART, f"{folder}/charts")
+            parent = {"apiVersion": "v2", "name": "stack", "version": "1.0.0", "dependencies": [dependency]}
+            Path(folder, "Chart.yaml").write_text(json.dumps(parent))
+            result = helm({"global": {"team": "a"}, "own": 1, "cache": STORAGE | {"enabled": True}}, folder)
+            self.assertIn("kind: StatefulSet", result.stdout, result.stderr)
+            self.assertIn("dramGiB", helm({"cache": {"dramGiB": "64Gi"}}, folder).stderr)
 
     def test_the_gateway_is_optional_and_has_its_database_from_a_secret(self):
         gateway = {"gateway": {"engine": "http://vllm:8000", "secret": "chats"}}

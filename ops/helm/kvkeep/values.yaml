@@ -2,7 +2,8 @@
 # storage: servers with volumes of their own, which form a cluster.
 mode: node
 
-# Size of the tiers of each server, in GiB. The memory limit of the pod follows from the first one.
+# Size of the tiers of each server, as numbers of GiB without a unit. The memory limit of the pod follows from the first one, and in the
+# mode storage the size of its volume from the second. To change that one later, see "Grow the volumes" in docs/getting-started/install.md.
 dramGiB: 16
 nvmeGiB: 200
 cpu: 2
@@ -39,7 +40,7 @@ host:
   data: /var/lib/kvkeep
   socket: /run/kvkeep
 
-# For the mode storage.
+# For the mode storage. The cluster begins once two of the first three servers run, or the only one.
 replicas: 3
 storageClass: ""        # Default: that of the Kubernetes cluster
 # Whether storage servers run on different hosts, and evenly in all zones: required, preferred or none. With `required`, a pod stays
@@ -57,6 +58,7 @@ cluster:
   # Name of a Secret with the key `secret`, which all servers of the cluster share. The mode storage needs it.
   secret: ""
   # Servers to join, for the mode node: HOST:7073 of some pods of the mode storage, or with hostNetwork the IP addresses of some hosts.
+  # The first of these hosts begins the cluster once a majority of them runs a server.
   join: []
   # Servers of the mode node have changing IP addresses, so with `tls`, the others expect this name in their certificate instead. Set it
   # for the storage servers that they join, too.

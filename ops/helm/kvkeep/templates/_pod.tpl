@@ -123,7 +123,8 @@ spec:
         - name: KVKEEP_NODE_ADDRESS
           value: $(POD){{ ternary $domain ":7073" $storage }}
         {{- $first := list }}
-        {{- range until 3 }}{{ $first = append $first (printf "%s-%d%s" $.Release.Name . $domain) }}{{ end }}
+        {{- /* A majority of this list must run before the first one begins the cluster. */}}
+        {{- range until (int (max 1 (min 3 .Values.replicas))) }}{{ $first = append $first (printf "%s-%d%s" $.Release.Name . $domain) }}{{ end }}
         {{- with ternary $first .Values.cluster.join $storage }}
         - name: KVKEEP_JOIN
           value: {{ join "," . }}
@@ -158,10 +159,10 @@ spec:
         periodSeconds: 5
         timeoutSeconds: 10
         failureThreshold: 720
-      # Only this probe fails on a removed node, which must keep running while the cluster needs its vote.
+      # Ready means that the next server may stop. One that waits for its copies, or was removed and still votes, must keep running.
       readinessProbe:
         exec: {command: [kvkeepctl, status]}
-        periodSeconds: 10
+        periodSeconds: 5
         timeoutSeconds: 10
       # Engines work without a server that hangs, so there is no hurry.
       livenessProbe:
@@ -198,7 +199,7 @@ spec:
         {{- with .Values.volumeMounts }}{{ toYaml . | nindent 8 }}{{ end }}
   volumes:
     - name: memory
-      emptyDir: {medium: Memory, sizeLimit: {{ add1 .Values.dramGiB }}Gi}
+      emptyDir: {medium: Memory, sizeLimit: {{ add1 (float64 .Values.dramGiB) }}Gi}
     {{- if $storage }}
     - name: socket
       emptyDir: {}
@@ -233,9 +234,10 @@ spec:
 {{- range .Values.env }}{{ if eq .name "KVKEEP_LISTEN" }}true{{ end }}{{ end }}
 {{- end }}
 
-{{- /* Memory of the pod: the DRAM tier, an eighth of it for indexes and buffers, and 2 GiB. */}}
+{{- /* Memory of the pod: the DRAM tier, an eighth of it for indexes and buffers, and 2 GiB. --set passes 1.5 as text, which `add` would read as 0. */}}
 {{- define "kvkeep.memory" -}}
-{{ add .Values.dramGiB (div .Values.dramGiB 8) 2 }}Gi
+{{- $dram := float64 .Values.dramGiB -}}
+{{ add $dram (div $dram 8) 2 }}Gi
 {{- end }}
 
 {{- /* The volumes with files. Each is mounted in a folder with its name. */}}

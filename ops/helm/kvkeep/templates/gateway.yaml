@@ -4,11 +4,7 @@
 
 {{- /* An upgrade with --reuse-values has no `gateway`. */}}
 {{- $gateway := .Values.gateway | default dict }}
-{{- if $gateway.engine }}
-{{- if not (and (eq .Values.mode "storage") .Values.tokens $gateway.secret) }}
-{{- fail "gateway.engine needs the mode storage, tokens and gateway.secret" }}
-{{- end }}
-{{- /* A misspelt `tls` would leave the gateways without encryption. */}}
+{{- /* A misspelt `tls` would leave the gateways without encryption, and a misspelt `engine` would leave them out. */}}
 {{- $kinds := dict "engine" "string" "secret" "string" "files" "string" "tls" "string" "service" "map" "metricsFrom" "slice"
       "args" "slice" "resources" "map" "annotations" "map" "nodeSelector" "map" "tolerations" "slice" }}
 {{- range $name, $value := omit $gateway "replicas" }}
@@ -17,6 +13,10 @@
   {{- if and $value (not (kindIs $kind $value)) }}
     {{- fail (printf "gateway.%s must be a %s, and it is %s" $name (replace "slice" "list" $kind) (toJson $value)) }}
   {{- end }}
+{{- end }}
+{{- if $gateway.engine }}
+{{- if not (and (eq .Values.mode "storage") .Values.tokens $gateway.secret) }}
+{{- fail "gateway.engine needs the mode storage, tokens and gateway.secret" }}
 {{- end }}
 {{- $service := $gateway.service | default dict }}
 {{- $port := ternary "http" "https" (empty $gateway.tls) }}

@@ -3,6 +3,7 @@
 {{- if not .Values.cluster.secret }}
 {{- fail "mode storage: set cluster.secret to the name of a Secret that all servers share" }}
 {{- end }}
+{{- include "kvkeep.checkVolumes" . }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -11,7 +12,7 @@ metadata:
 spec:
   serviceName: {{ .Release.Name }}-nodes
   replicas: {{ .Values.replicas }}
-  # Each server starts without the others.
+  # No server becomes ready without a majority, so none may wait for another one to start.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {{- include "kvkeep.labels" . | nindent 6 }}
@@ -26,8 +27,7 @@ spec:
         {{- end }}
         resources:
           requests:
-            # The server leaves 4 GiB free (nvme.keep_free_bytes). The rest is for indexes and sessions.
-            storage: {{ add .Values.nvmeGiB (div .Values.nvmeGiB 20) 8 }}Gi
+            storage: {{ include "kvkeep.volumeGiB" . }}Gi
 ---
 # The names of the servers, for each other.
 apiVersion: v1
@@ -37,6 +37,7 @@ metadata:
   labels: {{- include "kvkeep.labels" . | nindent 4 }}
 spec:
   clusterIP: None
+  # A server must join the cluster and receive its copies before it is ready.
   publishNotReadyAddresses: true
   selector: {{- include "kvkeep.labels" . | nindent 4 }}
   ports:

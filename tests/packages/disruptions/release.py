@@ -5,6 +5,7 @@ import subprocess
 import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
+from typing import Self
 
 import kube
 import yaml
@@ -33,7 +34,7 @@ class Release:
         self._upgrades = 0
         self._replaced: set[str] = set()
 
-    def __enter__(self) -> "Release":
+    def __enter__(self) -> Self:
         values = Path(f"{self.name}.json")
         values.write_text(json.dumps(self._values))
         self.say("installation")

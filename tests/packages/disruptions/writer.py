@@ -4,6 +4,7 @@ import random
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from typing import Self
 
 import kvkeep
 from clusters.health import BLOCK_BYTES, check_session, next_turn
@@ -29,7 +30,7 @@ class Writer:
         self._ends = threading.Event()
         self._pool = ThreadPoolExecutor(1)
 
-    def __enter__(self) -> "Writer":
+    def __enter__(self) -> Self:
         self._running = self._pool.submit(self._run)
         return self
 

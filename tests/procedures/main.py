@@ -2,6 +2,7 @@
 
 import argparse
 import contextlib
+import mmap
 import os
 import shlex
 import sys
@@ -13,7 +14,9 @@ from functools import partial
 from pathlib import Path
 
 import clusters.sequence
+import orchestration.sequence
 import sequence
+from orchestration.pods import CLOCK_VARIABLE
 from storage import Storage
 from testbed import program
 from testbed.minio import Minio
@@ -28,6 +31,11 @@ def folder_with_programs(text):
     return Path(text).resolve()
 
 
+def can_set_clock(programs: Path) -> bool:
+    with (programs / "kvkeepd").open("rb") as file, mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ) as server:
+        return server.find(CLOCK_VARIABLE.encode()) >= 0
+
+
 def parse_options(arguments=None):
     parser = argparse.ArgumentParser(prog=COMMAND, description=__doc__)
     add = parser.add_argument
@@ -38,14 +46,19 @@ def parse_options(arguments=None):
     add("--programs", default=program("kvkeepd").parent, help="programs to test (default: of ops/dev/run)", **programs)
     add("--old-programs", help="programs of an older release, with which a quarter of the sequences begin", **programs)
     add("--cluster", action="store_true", help="draw the actions of an admin of a cluster without an archive instead")
-    add("--short", action="store_true", help="with --cluster, draw only three actions besides the backup")
+    add("--kubernetes", action="store_true", help="draw what Kubernetes does to such a cluster, on local processes")
+    add("--short", action="store_true", help="with --cluster or --kubernetes, draw only two or three actions")
     add("--s3", action="store_true", help="give every sequence an archive in MinIO, which ops/dev/with-s3 provides")
     add("--without", nargs="+", default=[], metavar="ACTION", help="never draw these actions, named as in the summary")
     add("--wait-s", type=float, default=60, help="longest wait for background work of the server (default: 60)")
     add("--keep", action="store_true", help="keep the folders and the server's log of a sequence that fails")
     options = parser.parse_args(arguments)
-    if options.cluster and (options.s3 or options.old_programs):
-        parser.error("--cluster draws neither an archive nor upgrades")
+    if options.cluster and options.kubernetes:
+        parser.error("choose either --cluster or --kubernetes")
+    if (options.cluster or options.kubernetes) and (options.s3 or options.old_programs):
+        parser.error("--cluster and --kubernetes draw neither an archive nor upgrades")
+    if options.kubernetes and "set_wrong_clock" not in options.without and not can_set_clock(options.programs):
+        parser.error("only the clock of a debug build can be set: use one, or add --without set_wrong_clock")
     return options
 
 
@@ -53,6 +66,7 @@ def command_for(seed, options):
     words = [*COMMAND.split(), "--seed", seed, "--keep", "--programs", options.programs]
     words += ["--old-programs", options.old_programs] if options.old_programs else []
     words += ["--cluster"] if options.cluster else []
+    words += ["--kubernetes"] if options.kubernetes else []
     words += ["--short"] if options.short else []
     words += ["--without", *options.without] if options.without else []
     words = ["ops/dev/with-s3", *words, "--s3"] if options.s3 else words
@@ -86,12 +100,12 @@ def main():
     outcomes = Counter()
     failures = defaultdict(list)
     seeds = range(options.seed, options.seed + options.seeds)
-    run = clusters.sequence.run if options.cluster else sequence.run
+    mode = orchestration.sequence if options.kubernetes else clusters.sequence if options.cluster else sequence
     with (
         bucket() if options.s3 else contextlib.nullcontext() as options.bucket,
         ProcessPoolExecutor(min(options.jobs, options.seeds)) as pool,
     ):
-        for done, result in enumerate(pool.map(partial(run, options=options), seeds), 1):
+        for done, result in enumerate(pool.map(partial(mode.run, options=options), seeds), 1):
             actions.update(result.actions)
             seconds.update(result.seconds)
             outcomes.update(result.outcomes)
@@ -103,7 +117,7 @@ def main():
                 print(f"{done} sequences, {sum(map(len, failures.values()))} failed", flush=True)
 
     print_summary(actions, seconds, outcomes)
-    if not options.old_programs and not options.cluster:
+    if not options.old_programs and mode is sequence:
         print("Upgrades were left out: --old-programs names the programs of an older release.")
     for guarantee, failed in failures.items():
         print(f"BROKEN: {guarantee}. Seeds: {' '.join(map(str, failed))}")

@@ -3,6 +3,7 @@
 import random
 import threading
 from collections import Counter
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 
 import kvkeep
@@ -17,7 +18,7 @@ DEADLINE_S = 3
 
 
 class Load:
-    def __init__(self, cluster: Cluster, seed: int) -> None:
+    def __init__(self, cluster: Cluster, seed: int, ttl_s: float | None = None) -> None:
         self.acknowledged: dict[str, State] = {}
         self.attempted: dict[str, State] = {}
         """A failed append may have taken effect, so it is repeated before its session gets another one."""
@@ -25,6 +26,7 @@ class Load:
         self.pause_s = PAUSE_S
         self.paused = threading.Lock()
         self._cluster = cluster
+        self._ttl_s = ttl_s
         self._draw = random.Random(seed)
         self._engines: dict[Node, Engine] = {}
         self._ends = threading.Event()
@@ -35,10 +37,10 @@ class Load:
         while not self._ends.wait(self.pause_s):
             self.turn()
 
-    def turn(self) -> bool:
-        """Returns whether an append was acknowledged."""
+    def turn(self, through: Sequence[Node] = ()) -> bool:
+        """Appends through one of these nodes, or else through any. Returns whether that was acknowledged."""
         with self.paused:
-            if not (nodes := self._cluster.running()):
+            if not (nodes := through or self._cluster.running()):
                 return False
             name = self._choose_session()
             try:
@@ -63,7 +65,9 @@ class Load:
             self._engines[node] = Engine(node.endpoint, BLOCK_BYTES, DEADLINE_S)
             self._engines[node].connect(SHARED)
         engine = self._engines[node]
-        engine.append(engine.open(name, is_private=False), name, self.attempted[name])
+        namespace = engine.namespace()
+        namespace.sessions.open(name, durability="durable", ttl=self._ttl_s)
+        engine.append(namespace, name, self.attempted[name])
 
     def states_since(self, name: str, oldest: State | None) -> list[State]:
         """Returns what a session can have been since `oldest` was acknowledged, or else at any time."""

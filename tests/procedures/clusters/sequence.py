@@ -4,18 +4,15 @@ The seed fixes the draws, but not the timing of the nodes, so a failure may need
 """
 
 import argparse
-import resource
-import time
-import traceback
-from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 from engine import Engine
-from guarantees import Broken, eventually, expect
+from guarantees import eventually, expect
 from sequence import Result
 
 from clusters import backups, members, rotations
 from clusters.health import BLOCK_BYTES, await_health, check_session
+from clusters.runner import perform_all
 from clusters.site import Site
 
 Action = Callable[[Site], object]
@@ -43,45 +40,21 @@ def weights(site: Site) -> dict[Action, float]:
 
 def run(seed: int, options: argparse.Namespace) -> Result:
     site = Site(seed, options)
-    result = Result(seed, Counter(), Counter(), site.outcomes)
-
-    def perform(action: Action) -> None:
-        if action.__name__ not in options.without:
-            site.story.append(action.__name__)
-            began = cpu_and_wall_seconds(site)
-            action(site)
-            result.actions[action.__name__] += 1
-            result.seconds.update({(action.__name__, k): s - began[k] for k, s in cpu_and_wall_seconds(site).items()})
-
-    try:
-        perform(begin)
-        steps = site.random.randint(5, 8)
-        backup_after = site.random.randrange(steps)
-        if options.short:
-            steps = SHORT_STEPS
-        for step in range(steps):
-            drawn = weights(site)
-            perform(site.random.choices(list(drawn), list(drawn.values()))[0])
-            if step == backup_after % steps:
-                perform(backups.back_up_and_restore)
-        perform(read_everything)
-    except Exception as error:  # noqa: BLE001 - whatever ends a sequence is reported with its seed
-        is_guarantee = isinstance(error, Broken)
-        action = next(line for line in reversed(site.story) if not line.startswith(" "))
-        result.broken_guarantee = f"{error.guarantee if is_guarantee else type(error).__name__}, in {action}"
-        site.story.append(f"BROKEN: {error if is_guarantee else traceback.format_exc()}")
-    finally:
-        keep_logs = bool(options.keep and result.broken_guarantee)
-        site.cluster.close(keep_logs)
-        site.load.close()
-    result.outcomes.update(site.load.outcomes)
-    result.report = "\n".join(site.story + ([f"logs: {site.cluster.folder}"] if keep_logs else []))
-    return result
+    return perform_all(seed, site, draw(site, options), options, site.cluster.close)
 
 
-def cpu_and_wall_seconds(site: Site) -> dict[str, float]:
-    ended = sum(sum(resource.getrusage(who)[:2]) for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN))
-    return {"cpu": ended + site.cluster.cpu_seconds(), "wall": time.monotonic()}
+def draw(site: Site, options: argparse.Namespace) -> Iterator[Action]:
+    yield begin
+    steps = site.random.randint(5, 8)
+    backup_after = site.random.randrange(steps)
+    if options.short:
+        steps = SHORT_STEPS
+    for step in range(steps):
+        drawn = weights(site)
+        yield site.random.choices(list(drawn), list(drawn.values()))[0]
+        if step == backup_after % steps:
+            yield backups.back_up_and_restore
+    yield read_everything
 
 
 def begin(site: Site) -> None:

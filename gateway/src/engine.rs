@@ -16,6 +16,7 @@ use crate::args::Args;
 use crate::error::{ApiError, CONTEXT_EXCEEDED, Result, without_addresses};
 use crate::headers::API_KEY;
 use crate::report::Report;
+use crate::system_authorities;
 
 /// The header `Via` of all requests, by which the gateway notices that it is its own engine.
 pub const VIA_GATEWAY: HeaderValue = HeaderValue::from_static("1.1 kvkeep-gateway");
@@ -71,7 +72,11 @@ impl Engine {
             .read_timeout(args.limits.engine_timeout)
             .pool_idle_timeout(IDLE_TIMEOUT);
         // A host without root certificates can still reach an engine over http.
-        let builder = if url.scheme() == "http" { builder.tls_certs_only([]) } else { builder };
+        let builder = if url.scheme() == "http" {
+            builder.tls_certs_only([])
+        } else {
+            builder.tls_backend_preconfigured(system_authorities::https_config()?)
+        };
         Ok(Self {
             http: builder.build()?,
             address: url.as_str().trim_end_matches('/').trim_end_matches("/v1").to_owned(),

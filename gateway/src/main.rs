@@ -36,6 +36,7 @@ mod route;
 mod seeds;
 mod sql;
 mod store;
+mod system_authorities;
 mod tenants;
 mod truncation;
 mod turn;

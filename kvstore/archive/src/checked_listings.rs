@@ -6,8 +6,10 @@
 use futures_util::future::BoxFuture;
 use object_store::ClientOptions;
 use object_store::client::{
-    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService, ReqwestConnector,
+    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
 };
+
+use crate::renewed_client::RenewedClient;
 
 /// The parameters that mark a listing: that of S3 and Google, and that of Azure.
 const LIST_PARAMETERS: [&str; 2] = ["list-type=2", "comp=list"];
@@ -18,7 +20,7 @@ pub(crate) struct CheckedListings;
 
 impl HttpConnector for CheckedListings {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
-        Ok(HttpClient::new(CheckingClient(ReqwestConnector::default().connect(options)?)))
+        Ok(HttpClient::new(CheckingClient(RenewedClient::connect(options)?)))
     }
 }
 

@@ -32,6 +32,7 @@ mod marks;
 mod names;
 mod object;
 mod pages;
+mod renewed_client;
 mod runtime;
 mod session_folder;
 mod upload;

@@ -8,16 +8,17 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use kvkeep_core::layout::MAX_PART_BYTES;
-use kvkeep_input::{pem, secrets};
+use kvkeep_input::secrets;
 use kvkeep_proto::v1::admin_client::AdminClient;
 use kvkeep_proto::v1::blocks_client::BlocksClient;
 use kvkeep_proto::v1::sessions_client::SessionsClient;
 use kvkeep_proto::{INSTANCE_KEY, PROTOCOL_MAJOR, PROTOCOL_MINOR, SERVER_EPOCH_KEY, TENANT_KEY, v1};
+use kvkeep_tls::Authorities;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
-use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint};
+use tonic::transport::{Channel, ClientTlsConfig, Endpoint};
 
 use crate::config::ClientConfig;
 use crate::embedded;
@@ -268,12 +269,12 @@ fn token(config: &ClientConfig) -> Option<&str> {
     config.token.as_deref().map(secrets::trim)
 }
 
-/// Returns the PEM text of the certificate authorities for https.
-pub(crate) fn authorities(config: &ClientConfig) -> Result<String> {
+/// Returns the certificate authorities for https.
+pub(crate) fn authorities(config: &ClientConfig) -> Result<Arc<Authorities>> {
     match (&config.ca_pem, &config.ca_file) {
-        (Some(text), _) => pem::certificates(text.as_bytes())
+        (Some(text), _) => Authorities::of_pem(text)
             .map_err(|e| Error::config("the certificate authority is not valid PEM").with("cause", e)),
-        (None, Some(path)) => pem::read_certificates(path).map_err(|e| {
+        (None, Some(path)) => Authorities::of_file(path).map_err(|e| {
             Error::config("the file of certificate authorities cannot be read")
                 .with("file", path.display())
                 .with("cause", &e)
@@ -307,10 +308,7 @@ impl GrpcConnection {
         };
         let mut endpoint = Endpoint::from_shared(uri.to_owned()).map_err(bad)?;
         if uri.starts_with("https://") {
-            let pem = authorities(config)?;
-            endpoint = endpoint
-                .tls_config(ClientTlsConfig::new().ca_certificate(Certificate::from_pem(pem)))
-                .map_err(|e| Error::config("the certificate authority is not valid PEM").caused_by(e))?;
+            endpoint = endpoint.tls_config_with_verifier(ClientTlsConfig::new(), authorities(config)?).map_err(bad)?;
         }
         if matches!(target, Target::Tcp(_)) {
             // On a Unix socket, the kernel reports the end of the server.

@@ -12,10 +12,10 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use clap::{CommandFactory as _, Parser, Subcommand};
 use kvkeep_core::MemberId;
-use kvkeep_input::{pem, printable, printable_lines};
+use kvkeep_input::{printable, printable_lines};
 use kvkeep_store::recovery::arena_prefix;
 use kvkeep_tiers::dram::Abandoned;
-use kvkeep_tls::ServerCertificate;
+use kvkeep_tls::{Authorities, ServerCertificate};
 use metrics_exporter_prometheus::PrometheusBuilder;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio_util::sync::CancellationToken;
@@ -188,12 +188,8 @@ fn look(flags: Flags, what: ConfigCommand) -> anyhow::Result<()> {
                 ClusterSecret::read(path)?.read_other(config.cluster.other_secret_file.as_deref())?;
             }
             PlanCheck::open(&config.plan)?;
-            for (setting, path) in
-                [("cluster.ca_file", &config.cluster.ca_file), ("traces.ca_file", &config.traces.ca_file)]
-            {
-                if let Some(path) = path {
-                    pem::read_certificates(path).with_context(|| format!("cannot use {setting} {}", path.display()))?;
-                }
+            for (setting, path) in reload::authority_files(&config) {
+                Authorities::of_file(&path).with_context(|| format!("cannot use {setting} {}", path.display()))?;
             }
             println!("the configuration is valid");
         }
@@ -296,7 +292,7 @@ async fn serve(config: Config, folder_lock: &mut Option<Arc<File>>) -> anyhow::R
     }
     // A joining node cannot open while the others refuse its certificate, so it must notice a corrected one before that.
     let has_opened = CancellationToken::new();
-    let watching = reload::watch(None, certificate.clone(), Arc::default(), Arc::default());
+    let watching = reload::watch(None, certificate.clone(), Vec::new(), Arc::default(), Arc::default());
     crate::tasks::spawn(has_opened.clone().run_until_cancelled_owned(watching));
     // A join writes to the folder before the node is opened.
     data_folder::prepare(&config.data_dir)?;
@@ -340,7 +336,14 @@ async fn serve(config: Config, folder_lock: &mut Option<Arc<File>>) -> anyhow::R
     }
     let failures = Arc::clone(&node.clients.reload_failures);
     has_opened.cancel();
-    crate::tasks::spawn(reload::watch(Some(Arc::clone(&node.clients.auth)), certificate, failures, reload_now));
+    let authorities = reload::authority_files(&node.config);
+    crate::tasks::spawn(reload::watch(
+        Some(Arc::clone(&node.clients.auth)),
+        certificate,
+        authorities,
+        failures,
+        reload_now,
+    ));
     let served = bound.serve().await;
     tracing::info!("draining");
     node.close().await;

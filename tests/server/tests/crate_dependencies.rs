@@ -28,7 +28,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("kvkeep-tiers", &["kvkeep-codec", "kvkeep-core", "kvkeep-crypto", "kvkeep-memory", "kvkeep-rocks"]),
     ("kvkeep-raft", &["kvkeep-proto", "kvkeep-rocks"]),
     ("kvkeep-wire", &["kvkeep-branch-ids", "kvkeep-core", "kvkeep-proto"]),
-    ("kvkeep-client", &["kvkeep-input", "kvkeep-memory", "kvkeep-wire", "kvkeep-core", "kvkeep-proto"]),
+    ("kvkeep-client", &["kvkeep-input", "kvkeep-memory", "kvkeep-tls", "kvkeep-wire", "kvkeep-core", "kvkeep-proto"]),
     ("kvkeep-store", &["kvkeep-codec", "kvkeep-memory", "kvkeep-rate", "kvkeep-tiers", "kvkeep-turns", "kvkeep-core"]),
     ("kvkeep-cluster", &["kvkeep-core"]),
     (

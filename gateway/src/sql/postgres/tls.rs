@@ -1,10 +1,11 @@
 //! TLS to PostgreSQL. Unlike libpq, the gateway verifies the server's certificate in every `sslmode`.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
 use kvkeep_input::{pem, secrets};
+use kvkeep_tls::Authorities;
 use tokio_postgres_rustls::MakeRustlsConnect;
 use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use tokio_rustls::rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
@@ -20,9 +21,7 @@ use tokio_rustls::rustls::{
 
 use super::parameters::Parameters;
 use super::user_files::in_home;
-
-static SYSTEM_ROOTS: LazyLock<Vec<CertificateDer<'static>>> =
-    LazyLock::new(|| rustls_native_certs::load_native_certs().certs);
+use crate::system_authorities;
 
 /// Reads the files for each connection, so that renewed certificates need no restart.
 pub fn connector(parameters: &Parameters) -> Result<MakeRustlsConnect> {
@@ -81,8 +80,10 @@ impl ServerVerifier {
         let named = parameters.get("sslrootcert");
         let own_roots = match (named, in_home(".postgresql/root.crt")) {
             (Some("system"), _) | (None, None) => Vec::new(),
-            (Some(path), _) => read_certificates(Path::new(path)).context("cannot read sslrootcert")?,
-            (None, Some(path)) => read_certificates(&path).context("cannot read ~/.postgresql/root.crt")?,
+            (Some(path), _) => Authorities::of_file(Path::new(path)).context("cannot read sslrootcert")?.certificates(),
+            (None, Some(path)) => {
+                Authorities::of_file(&path).context("cannot read ~/.postgresql/root.crt")?.certificates()
+            }
         };
         ensure!(
             own_roots.is_empty() || in_home(".postgresql/root.crl").is_none(),
@@ -93,7 +94,7 @@ impl ServerVerifier {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(own_roots.iter().cloned());
         if trusts_system {
-            roots.add_parsable_certificates(SYSTEM_ROOTS.iter().cloned());
+            roots.add_parsable_certificates(system_authorities::certificates());
         }
         ensure!(!roots.is_empty(), "there is no root certificate to verify the database: set sslrootcert");
         // Anybody can get a certificate from a public authority, so only its name proves anything.

@@ -295,8 +295,7 @@ async fn start_tls(
         .map_err(|_| Error::config("TLS needs a host name or address").with("host", host))?;
     let what = "the block port's TLS handshake failed";
     // A busy server needs long for a handshake, so the limit is the connect timeout.
-    let connector = stream::tls_connector(&connection::authorities(config)?)
-        .map_err(|e| Error::config("the certificate authority is not valid PEM").caused_by(e))?;
+    let connector = connection::authorities(config)?.connector();
     let connector = if options.plain_blocks { plain_blocks::request(&connector) } else { connector };
     let handshake = stream::connect_tls(&connector, name, tcp);
     let tls = tokio::time::timeout(config.connect_timeout, handshake).await.map_err(|_| late(what))?;

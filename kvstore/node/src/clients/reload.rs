@@ -1,4 +1,4 @@
-//! Reads the tokens file and the TLS certificate again when they have changed, and at SIGHUP.
+//! Reads the tokens file, the TLS certificate and the authorities again when they have changed, and at SIGHUP.
 //!
 //! The contents are compared, so it does not matter how a file is replaced: in place, by renaming, or by a symlink of
 //! Kubernetes.
@@ -12,14 +12,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use kvkeep_core::Result;
+use kvkeep_core::{Error, ErrorKind, Result};
 use kvkeep_input::text::{self, MAX_SMALL_FILE};
-use kvkeep_tls::ServerCertificate;
+use kvkeep_tls::{Authorities, ServerCertificate};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::clients::audit;
 use crate::clients::auth::Authenticator;
+use crate::config::Config;
 
 /// Time between two looks at the files. A change is used at the second look that finds it, so that no half-written file is
 /// used.
@@ -59,10 +60,17 @@ struct WatchedFiles {
 /// A hash of contents and permissions, or why they cannot be read.
 type FileVersion = Result<u64, String>;
 
+/// Returns the settings that name certificate authorities, with their files.
+pub fn authority_files(config: &Config) -> Vec<(&'static str, PathBuf)> {
+    let settings = [("cluster.ca_file", &config.cluster.ca_file), ("traces.ca_file", &config.traces.ca_file)];
+    settings.into_iter().filter_map(|(setting, path)| Some((setting, path.clone()?))).collect()
+}
+
 /// Looks at the files until the process ends. `reload_now`: read them at once.
 pub async fn watch(
     auth: Option<Arc<Authenticator>>,
     certificate: Option<Arc<ServerCertificate>>,
+    authorities: Vec<(&'static str, PathBuf)>,
     failures: Arc<ReloadFailures>,
     reload_now: Arc<Notify>,
 ) {
@@ -75,6 +83,16 @@ pub async fn watch(
     if let Some(certificate) = certificate {
         let paths = certificate.paths.to_vec();
         watched.push(WatchedFiles::new("listen.tls_cert", paths, move || certificate.reload()));
+    }
+    // Each handshake reads these files too, but only a look shows an unusable one in the status.
+    for (setting, path) in authorities {
+        watched.push(WatchedFiles::new(setting, vec![path.clone()], move || {
+            let reloaded = Authorities::of_file(&path).and_then(|authorities| authorities.reload());
+            reloaded.map_err(|cause| {
+                let error = Error::new(ErrorKind::Config, "cannot read the certificate authorities");
+                error.with("path", path.display()).with("cause", cause)
+            })
+        }));
     }
     loop {
         let at_once = tokio::select! {

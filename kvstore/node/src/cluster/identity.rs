@@ -7,10 +7,10 @@ use std::{fs, io};
 
 use kvkeep_core::catalogue::CatalogueCommand;
 use kvkeep_core::{Error, ErrorKind, MemberId, Result};
-use kvkeep_input::pem;
 use kvkeep_proto::v1::envelope::Message;
 use kvkeep_proto::v1::node_hello::Purpose;
 use kvkeep_proto::{PROTOCOL_MAJOR, v1};
+use kvkeep_tls::Authorities;
 use kvkeep_wire::calls::{CallConnection, CallError};
 use kvkeep_wire::reader::FrameReader;
 use kvkeep_wire::stream;
@@ -71,7 +71,7 @@ impl Identity {
                         .with("path", path.display())
                         .with("cause", e)
                 };
-                Some(pem::read_certificates(path).and_then(|pem| stream::tls_connector(&pem)).map_err(bad)?)
+                Some(Authorities::of_file(path).map_err(bad)?.connector())
             }
         };
         let tls = if config.listen.plain_blocks { tls.as_ref().map(kvkeep_wire::plain_blocks::request) } else { tls };

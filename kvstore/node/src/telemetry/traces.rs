@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use kvkeep_core::{Error, ErrorKind, Result};
-use kvkeep_input::pem;
+use kvkeep_tls::Authorities;
 use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
 use opentelemetry_proto::tonic::collector::trace::v1::trace_service_client::TraceServiceClient;
 use opentelemetry_proto::tonic::common::v1::any_value::Value;
@@ -18,7 +18,7 @@ use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
 use opentelemetry_proto::tonic::trace::v1::{ResourceSpans, ScopeSpans, Span};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
-use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint};
+use tonic::transport::{Channel, ClientTlsConfig, Endpoint};
 
 use crate::config::telemetry::TracesSection;
 
@@ -102,9 +102,9 @@ impl Traces {
         };
         let mut endpoint = Endpoint::from_shared(url.clone()).map_err(|e| unusable(&e))?;
         if let Some(path) = &config.ca_file {
-            let authorities = pem::read_certificates(path).map_err(|e| unusable(&e).with("path", path.display()))?;
-            let tls = ClientTlsConfig::new().ca_certificate(Certificate::from_pem(authorities));
-            endpoint = endpoint.tls_config(tls).map_err(|e| unusable(&e))?;
+            let authorities = Authorities::of_file(path).map_err(|e| unusable(&e).with("path", path.display()))?;
+            endpoint =
+                endpoint.tls_config_with_verifier(ClientTlsConfig::new(), authorities).map_err(|e| unusable(&e))?;
         }
         let named = [("service.name", "kvkeepd"), ("service.instance.id", node_name)];
         let attributes = named.map(|(name, value)| attribute(name, Value::StringValue(value.to_owned()))).into();

@@ -1,5 +1,7 @@
 //! The TLS certificate of a node or gateway. All listeners share it, and it can change while they serve: new connections get the new
-//! certificate, and open ones continue.
+//! certificate, and open ones continue. The [`Authorities`] of a client can change in the same way.
+
+mod authorities;
 
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
@@ -18,6 +20,8 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName,
 use tokio_rustls::rustls::server::{ClientHello, ResolvesServerCert};
 use tokio_rustls::rustls::sign::CertifiedKey;
 use tokio_rustls::rustls::{CertificateError, Error as TlsError, RootCertStore, ServerConfig};
+
+pub use authorities::Authorities;
 
 /// The protocol of gRPC in a TLS handshake. Clients of gRPC need it.
 const HTTP2: &[u8] = b"h2";

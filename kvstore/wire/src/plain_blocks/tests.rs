@@ -25,7 +25,7 @@ async fn connection(window: usize) -> (WriteHalf, FrameReader) {
     // The client never reads them.
     config.send_tls13_tickets = 0;
     let acceptor = allow(&Arc::new(config).into());
-    let connector = request(&stream::tls_connector(str::from_utf8(&pem).unwrap()).unwrap());
+    let connector = request(&kvkeep_tls::Authorities::of_pem(str::from_utf8(&pem).unwrap()).unwrap().connector());
     let (client, server) = tokio::io::duplex(window);
     let connecting = stream::connect_tls(&connector, "test".try_into().unwrap(), client);
     let (client, server) = tokio::join!(connecting, stream::accept_tls(&acceptor, server));

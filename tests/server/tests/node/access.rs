@@ -338,7 +338,7 @@ async fn scrape(address: &str, token: &str, ca: Option<&str>) -> String {
     let (mut read, mut write) = match ca {
         None => stream::tcp(stream),
         Some(ca) => {
-            let connector = stream::tls_connector(ca).unwrap();
+            let connector = kvkeep_tls::Authorities::of_pem(ca).unwrap().connector();
             stream::connect_tls(&connector, "localhost".try_into().unwrap(), stream).await.unwrap()
         }
     };

@@ -51,6 +51,9 @@ impl Api {
             self.telemetry.counters.throttled_puts.one();
             return Err(overloaded);
         }
+        if let Some(cluster) = self.cluster.as_ref().filter(|_| !call.is_node) {
+            cluster.split_blocks.note(call.caller, &request);
+        }
         let namespace = request.handle.namespace;
         let reserved = self.blocks.reserve(call.caller, request, call.deadline).await;
         meter.waits.disk = reserved.as_ref().map_or(Duration::ZERO, |reserves| reserves.disk_wait);

@@ -9,7 +9,7 @@ use super::block_reader::BlockReader;
 use super::folder::BackupFolder;
 use super::index::SessionEntry;
 use super::listing::unless_gone;
-use super::report::{BackupProgress, BackupTotals};
+use super::report::{BackupProgress, CopiedSession};
 use crate::failure::{Failure, Outcome};
 use crate::key::KeyArg;
 use crate::server::Server;
@@ -32,23 +32,24 @@ pub struct SessionCopier<'a> {
 /// A file in the backup.
 struct CopiedFile {
     entry: SessionEntry,
-    totals: BackupTotals,
+    copied: CopiedSession,
     /// The branches that the session had in the state of the file.
     branches: Vec<String>,
 }
 
 impl SessionCopier<'_> {
     /// Returns `None` if the session was deleted.
-    pub async fn copy(&self, id: &str) -> Outcome<Option<(SessionEntry, BackupTotals)>> {
+    pub async fn copy(&self, id: &str) -> Outcome<Option<(SessionEntry, Vec<CopiedSession>)>> {
         'session: for _ in 0..MAX_CHANGES {
             let Some(mut session) = unless_gone(self.copy_one(id).await)? else { return Ok(None) };
+            let mut copied = vec![session.copied];
             for id in &session.branches {
                 // The session may have absorbed a branch that is gone, and then only its new state has that conversation.
                 let Some(branch) = unless_gone(self.copy_one(id).await)? else { continue 'session };
                 session.entry.branches.push(branch.entry);
-                session.totals += branch.totals;
+                copied.push(branch.copied);
             }
-            return Ok(Some((session.entry, session.totals)));
+            return Ok(Some((session.entry, copied)));
         }
         Err(keeps_changing())
     }
@@ -56,8 +57,8 @@ impl SessionCopier<'_> {
     async fn copy_one(&self, id: &str) -> Outcome<CopiedFile> {
         let snapshot = SessionSnapshot::take(&self.sessions, id, &self.server.call).await?;
         let entry = entry_of(&snapshot);
-        if let Some(totals) = self.earlier_file(&entry, &snapshot) {
-            return Ok(CopiedFile { entry, totals, branches: snapshot.branches });
+        if let Some(copied) = self.earlier_file(&entry, &snapshot) {
+            return Ok(CopiedFile { entry, copied, branches: snapshot.branches });
         }
         let NamespaceInfo { tenant, name, layout, weights_id, .. } = self.namespace.clone();
         let mut manifest = Manifest::new(name, layout_from_proto(layout)?, weights_id, describe(&snapshot.info));
@@ -73,18 +74,19 @@ impl SessionCopier<'_> {
         write_tokens(snapshot.tokens, &mut manifest, &mut writer)?;
         writer.finish(&manifest)?;
         self.folder.keep(file, &tenant, &manifest)?;
-        Ok(CopiedFile { entry, totals: BackupTotals::of(&manifest, manifest.usable()), branches: snapshot.branches })
+        Ok(CopiedFile { entry, copied: CopiedSession::of(&manifest, manifest.usable()), branches: snapshot.branches })
     }
 
     /// Counts the file of an earlier attempt, if it is intact and holds all of this state.
-    fn earlier_file(&self, entry: &SessionEntry, snapshot: &SessionSnapshot) -> Option<BackupTotals> {
+    fn earlier_file(&self, entry: &SessionEntry, snapshot: &SessionSnapshot) -> Option<CopiedSession> {
         let file = self.folder.session(&self.namespace.tenant, &self.namespace.name, entry).ok()?;
-        let totals = BackupTotals::of(&file.manifest, file.manifest.usable());
+        let mut copied = CopiedSession::of(&file.manifest, file.manifest.usable());
+        copied.totals.continued_sessions = 1;
         let is_reusable = self.has_valid_blocks(snapshot)
             && file.manifest.session == describe(&snapshot.info)
-            && totals.missing_blocks + totals.lost_tokens == 0
+            && copied.totals.missing_blocks + copied.totals.lost_tokens == 0
             && verified_content(&file, false, &Bar::hidden()).is_ok();
-        is_reusable.then_some(BackupTotals { continued_sessions: 1, ..totals })
+        is_reusable.then_some(copied)
     }
 
     fn has_valid_blocks(&self, snapshot: &SessionSnapshot) -> bool {

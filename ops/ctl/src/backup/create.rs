@@ -121,9 +121,9 @@ impl BackupWriter<'_> {
             for (id, outcome) in ids.iter().zip(outcomes) {
                 match outcome {
                     Ok(None) => {}
-                    Ok(Some((session, totals))) => {
+                    Ok(Some((session, copied))) => {
                         entry.sessions.push(session);
-                        report.totals += if entry.tokens_only { totals.without_blocks() } else { totals };
+                        report.add(tenant, &entry, copied);
                     }
                     Err(failure) if allow_missing && unreadable.contains(&failure.kind) => {
                         report.skip(tenant, &info.name, id, &failure.message);

@@ -7,11 +7,12 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use indicatif::{BinaryBytes, ProgressBar, ProgressDrawTarget, ProgressStyle};
+use kvkeep_core::{Durability, MissReason};
 use serde_json::{Value, json};
 
-use super::index::BackupIndex;
+use super::index::{BackupIndex, NamespaceEntry};
 use crate::failure::{Failure, Outcome};
-use crate::output::{Output, fields};
+use crate::output::{self, Output, fields};
 use crate::sessions::file::tar_file::{Block, Manifest};
 use crate::units::counted;
 
@@ -19,6 +20,8 @@ use crate::units::counted;
 const LINE_EVERY_S: u64 = 10;
 /// Maximum number of sessions whose problem is shown.
 const MAX_PROBLEMS: usize = 100;
+/// Maximum number of sessions in the text that lack only blocks which nobody has promised to keep. A busy cache has very many.
+const MAX_SHOWN_EVICTED: usize = 100;
 
 /// Shows the progress on standard error, unless the output is JSON. A session and its branches count once.
 pub struct BackupProgress {
@@ -85,7 +88,7 @@ impl BackupTotals {
         }
     }
 
-    pub fn without_blocks(self) -> Self {
+    fn without_blocks(self) -> Self {
         Self { blocks: 0, bytes: 0, missing_blocks: self.missing_blocks + self.blocks, ..self }
     }
 }
@@ -102,9 +105,35 @@ impl AddAssign for BackupTotals {
     }
 }
 
+/// What was copied of one session or branch.
+pub struct CopiedSession {
+    id: String,
+    durability: Durability,
+    /// Why its first missing block is missing.
+    reason: Option<String>,
+    pub totals: BackupTotals,
+}
+
+impl CopiedSession {
+    /// Describes a session of which the first `blocks` blocks were copied.
+    pub fn of(manifest: &Manifest, blocks: usize) -> Self {
+        let reason = |block: &Block| block.missing.clone().unwrap_or_else(|| MissReason::Evicted.word().to_owned());
+        Self {
+            id: manifest.session.id.clone(),
+            durability: manifest.session.durability,
+            reason: manifest.blocks.get(blocks).map(reason),
+            totals: BackupTotals::of(manifest, blocks),
+        }
+    }
+}
+
 #[derive(Default)]
 pub struct BackupReport {
-    pub totals: BackupTotals,
+    totals: BackupTotals,
+    /// The sessions that lack token ids or durable blocks.
+    damaged: Vec<Value>,
+    /// The other sessions that lack blocks.
+    evicted: Vec<Value>,
     skipped_sessions: u64,
     failed_sessions: u64,
     problems: Vec<Value>,
@@ -112,6 +141,33 @@ pub struct BackupReport {
 }
 
 impl BackupReport {
+    /// Counts a session and its branches, and names those that are shorter than they were in their cluster.
+    pub fn add(&mut self, tenant: &str, namespace: &NamespaceEntry, sessions: Vec<CopiedSession>) {
+        let weights = MissReason::Weights.word();
+        for CopiedSession { id, durability, mut reason, mut totals } in sessions {
+            if namespace.tokens_only {
+                totals = totals.without_blocks();
+                reason = (totals.missing_blocks > 0).then(|| weights.to_owned());
+            }
+            self.totals += totals;
+            if totals.missing_blocks + totals.lost_tokens == 0 {
+                continue;
+            }
+            let is_damaged =
+                totals.lost_tokens > 0 || durability == Durability::Durable && reason.as_deref() != Some(weights);
+            let list = if is_damaged { &mut self.damaged } else { &mut self.evicted };
+            list.push(fields!(totals =>
+                tenant: tenant,
+                namespace: namespace.name,
+                session_id: id,
+                durability: durability,
+                blocks, missing_blocks,
+                reason: reason,
+                tokens, lost_tokens,
+            ));
+        }
+    }
+
     /// Records a session that is left out with the user's permission.
     pub fn skip(&mut self, tenant: &str, namespace: &str, id: &str, why: &str) {
         self.skipped_sessions += 1;
@@ -137,18 +193,37 @@ impl BackupReport {
     /// Prints the result, and fails with `advice` if a session did.
     pub fn print(self, out: Output, schema: &str, index: &BackupIndex, advice: &str) -> Outcome {
         let totals = self.totals;
+        let shown = self.damaged.len() + self.evicted.len().min(MAX_SHOWN_EVICTED);
+        let shortened: Vec<_> = self.damaged.into_iter().chain(self.evicted).collect();
         let fields = fields!(totals =>
             tenants: index.tenants.len(),
             namespaces: index.namespaces().count(),
             sessions, blocks, bytes, tokens, missing_blocks, lost_tokens, continued_sessions,
+            shortened_sessions: shortened.len(),
             skipped_sessions: self.skipped_sessions,
             failed_sessions: self.failed_sessions,
             encrypted: index.encrypted,
             problems: self.problems,
+            shortened: shortened,
         );
-        let printed = out.print(schema, fields);
+        let printed = out.print_as(schema, fields, |fields| text(fields, shown));
         let Some(first) = self.first_failure else { return printed };
         let message = format!("{} failed: {}", counted(self.failed_sessions, "session", "sessions"), first.message);
         Err(Failure { message, ..first }.advise(advice))
     }
+}
+
+/// Formats a result with the first `shown` of its shortened sessions.
+fn text(result: &Value, shown: usize) -> String {
+    let mut above = result.clone();
+    let shortened = above.as_object_mut().and_then(|fields| fields.shift_remove("shortened")).unwrap_or_default();
+    let mut text = output::text(&above);
+    let Some(shortened) = shortened.as_array().filter(|sessions| !sessions.is_empty()) else { return text };
+    text += "\nthese sessions are shortened, and end before their first missing block or token id:\n";
+    text += output::text(&json!({ "shortened": shortened[..shown] })).trim_start();
+    if shortened.len() > shown {
+        let more = counted(shortened.len() - shown, "more session", "more sessions");
+        text += &format!("--json also names {more}, without any loss of token ids or durable blocks");
+    }
+    text
 }

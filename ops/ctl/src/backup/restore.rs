@@ -9,7 +9,7 @@ use kvkeep_core::{Durability, GroupId, RankId};
 use super::block_reader::BlockReader;
 use super::folder::BackupFolder;
 use super::index::{NamespaceEntry, SessionEntry, TenantEntry};
-use super::report::{BackupProgress, BackupReport, BackupTotals};
+use super::report::{BackupProgress, BackupReport, CopiedSession};
 use super::target::{self, find, has_properties, is_occupied, other_namespace};
 use super::{RestoreBackup, workers};
 use crate::failure::{Failure, Outcome};
@@ -65,7 +65,7 @@ async fn restore_tenant(
     for ((restorer, entry), outcome) in jobs.into_iter().zip(outcomes) {
         let namespace = &restorer.namespace.name;
         match outcome {
-            Ok(Some(totals)) => report.totals += totals,
+            Ok(Some(copied)) => report.add(&tenant.name, restorer.namespace, copied),
             Ok(None) if may_skip => report.skip(&tenant.name, namespace, &entry.id, OCCUPIED),
             Ok(None) => report.fail(&tenant.name, namespace, &entry.id, Failure::failed(OCCUPIED)),
             Err(failure) => report.fail(&tenant.name, namespace, &entry.id, failure),
@@ -112,7 +112,7 @@ struct SessionRestorer<'a> {
 
 impl SessionRestorer<'_> {
     /// Restores a session and its branches. `None`: another session has its id, and must not get these branches either.
-    async fn restore(&self, entry: &SessionEntry) -> Outcome<Option<BackupTotals>> {
+    async fn restore(&self, entry: &SessionEntry) -> Outcome<Option<Vec<CopiedSession>>> {
         let mut owner = None;
         for file in entry.files().filter_map(|entry| self.open(entry).ok()) {
             if is_occupied(&self.sessions, &file, self.namespace.tokens_only, &self.server.call).await? {
@@ -121,16 +121,16 @@ impl SessionRestorer<'_> {
             owner = Some(Session { id: entry.id.clone(), ..file.manifest.session });
         }
         let owner = owner.filter(|_| is_private(&self.namespace.name));
-        let mut totals = BackupTotals::default();
+        let mut copied = Vec::new();
         let mut damage = None;
         for entry in entry.files() {
             match self.verified(entry) {
-                Ok((file, content)) => totals += self.restore_file(&file, &content, owner.as_ref()).await?,
+                Ok((file, content)) => copied.push(self.restore_file(&file, &content, owner.as_ref()).await?),
                 // One damaged file must not cost the other conversations of the session.
                 Err(failure) => damage = Some(failure),
             }
         }
-        damage.map_or(Ok(Some(totals)), Err)
+        damage.map_or(Ok(Some(copied)), Err)
     }
 
     fn open(&self, entry: &SessionEntry) -> Outcome<Reader> {
@@ -145,7 +145,7 @@ impl SessionRestorer<'_> {
         Ok((file, content))
     }
 
-    async fn restore_file(&self, file: &Reader, content: &Append, owner: Option<&Session>) -> Outcome<BackupTotals> {
+    async fn restore_file(&self, file: &Reader, content: &Append, owner: Option<&Session>) -> Outcome<CopiedSession> {
         let call = &self.server.call;
         let saved = &file.manifest.session;
         let mut parent = None;
@@ -170,7 +170,9 @@ impl SessionRestorer<'_> {
             return Err(Failure::damaged(format!("the restored session {} differs from the backup", saved.id)));
         }
         let blocks = self.read_back(&file.manifest, content, &import).await?;
-        Ok(BackupTotals { continued_sessions: is_begun.into(), ..BackupTotals::of(&file.manifest, blocks) })
+        let mut copied = CopiedSession::of(&file.manifest, blocks);
+        copied.totals.continued_sessions = is_begun.into();
+        Ok(copied)
     }
 
     async fn find_or_create(&self, saved: &Session, parent: Option<ForkOrigin>) -> Outcome<SessionInfo> {

@@ -1,11 +1,13 @@
 //! `session`: the commands for sessions.
 //!
 //! `args` defines their command line. `restore` loads blocks, `token_ids` prints token ids, `file` exports and imports,
-//! `private` finds private sessions, and `bar` shows the progress. The other commands are in this file.
+//! `private` finds private sessions, `gateway` knows what a deletion leaves, and `bar` shows the progress. The other
+//! commands are in this file.
 
 pub mod args;
 pub mod bar;
 pub mod file;
+mod gateway;
 mod private;
 mod restore;
 mod token_ids;
@@ -95,8 +97,9 @@ pub async fn run(server: &Server, command: &Sub) -> Outcome {
                 let branches = session_count::of_branches(server, &namespace, id, holder).await?;
                 Ok(format!("delete session {id} of {} ({size}){branches}", label(&namespace)))
             };
+            let remains = gateway::remains(&namespace.name, id);
             if may_exist && !consent.allows(out, action).await? {
-                return Ok(());
+                return remains.map_or(Ok(()), |remains| out.line(&remains));
             }
             let deleted = may_exist && sessions.delete(id, call).await?;
             if let Some(unknown) = unknown.filter(|_| !deleted && !ignore_not_found) {
@@ -105,7 +108,10 @@ pub async fn run(server: &Server, command: &Sub) -> Outcome {
             if consent.dry_run {
                 return report_dry_run(out, &format!("delete nothing, because there is no session {id}"));
             }
-            let fields = json!({ "session_id": id, "namespace_id": namespace.namespace_id, "deleted": deleted });
+            let mut fields = json!({ "session_id": id, "namespace_id": namespace.namespace_id, "deleted": deleted });
+            if let Some(remains) = remains {
+                fields["remains"] = remains.into();
+            }
             return out.print("session_delete", fields);
         }
         Sub::Explain(_) => {

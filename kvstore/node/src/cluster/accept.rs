@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use kvkeep_cluster::identity::AddressSource;
 use kvkeep_cluster::pool::EvictionCost;
 use kvkeep_cluster::{AcceptedPrefixes, Location, NodeStatus, PrefixHash, SILENT_AFTER};
 use kvkeep_core::catalogue::removed_member;
@@ -69,7 +70,7 @@ impl Cluster {
     /// Notes what the hello of an accepted node says about it.
     pub(crate) fn connected(self: &Arc<Self>, hello: &v1::NodeHello) {
         let sender = MemberId(hello.node);
-        self.set_address(sender, &hello.address);
+        self.learn_address(sender, &hello.address, AddressSource::Node);
         if let Some(node) = self.node(sender) {
             node.catalogue_version.store(hello.catalogue_version, Ordering::Relaxed);
             node.catalogue_index.store(hello.catalogue_index, Ordering::Relaxed);
@@ -173,6 +174,7 @@ impl Cluster {
             pools,
             eviction_cost,
             stopping,
+            repaired_bytes: heartbeat.repaired_bytes,
             uptime: heartbeat.uptime_ms.map(Duration::from_millis),
         };
         node.health.lock().heartbeat(self.now(), status);

@@ -100,7 +100,7 @@ impl RemoteNode {
         tenant: TenantId,
         patience: Patience,
     ) -> Result<CallConnection> {
-        let address = self.address.read().clone();
+        let address = self.address();
         let instance = cluster.instance(tenant);
         let purpose = Calls { tenant_id: tenant.0, instance_id: Bytes::copy_from_slice(&instance.0) };
         let silence = self.silence_limit(cluster, patience);
@@ -135,7 +135,7 @@ impl RemoteNode {
         message: Message,
         patience: Patience,
     ) -> Result<Result<Message>> {
-        let address = || self.address.read().clone();
+        let address = || self.address();
         let mut idle = self.calls.take(tenant);
         loop {
             let was_idle = idle.is_some();

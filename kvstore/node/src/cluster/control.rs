@@ -93,16 +93,24 @@ impl Cluster {
     pub(super) async fn control(self: Arc<Self>, node: Arc<RemoteNode>, mut queue: mpsc::Receiver<QueuedMessage>) {
         let mut pause = FIRST_PAUSE;
         while !self.closed.is_cancelled() && !node.forgotten.is_cancelled() {
-            let address = node.address.read().clone();
+            let address = node.address();
             let dialing = self.identity.dial(&address, node.id, Purpose::Control(Control {}), DIAL_TIMEOUT);
-            let dialed = dialing.await;
+            let dialed = tokio::select! {
+                dialed = dialing => dialed,
+                () = self.has_moved(&node, &address) => continue,
+            };
             node.health.lock().set_cut_off(dialed.is_err());
+            let has_other_address = node.address.lock().dialed(&address, dialed.is_ok());
             match dialed {
                 Ok((mut connection, _)) => {
                     tracing::info!(node = %node.id, address, "connected to another node");
                     pause = FIRST_PAUSE;
                     *node.refusal.lock() = None;
-                    let Err(error) = self.send_control(&node, &mut connection, &mut queue).await else { return };
+                    let sent = tokio::select! {
+                        sent = self.send_control(&node, &mut connection, &mut queue) => sent,
+                        () = self.has_moved(&node, &address) => Err(io::Error::other("the node has moved").into()),
+                    };
+                    let Err(error) = sent else { return };
                     tracing::info!(node = %node.id, address, ?error, "lost the connection to another node");
                     node.calls.clear();
                 }
@@ -113,7 +121,7 @@ impl Cluster {
                     if node.refusal.lock().replace(reason.clone()).as_ref() != Some(&reason) {
                         tracing::warn!(node = %node.id, reason, "no connection to another node");
                     }
-                    if error.kind() == ErrorKind::Denied {
+                    if error.kind() == ErrorKind::Denied && !has_other_address {
                         pause = REFUSED_PAUSE;
                     }
                 }
@@ -128,6 +136,17 @@ impl Cluster {
                 () = tokio::time::sleep(pause) => {}
             }
             pause = (pause * 2).min(MAX_PAUSE);
+        }
+    }
+
+    /// Waits until the node is no longer to be called at this address.
+    async fn has_moved(&self, node: &RemoteNode, address: &str) {
+        loop {
+            let changed = self.addresses.notified();
+            if node.address() != address {
+                return;
+            }
+            changed.await;
         }
     }
 
@@ -184,8 +203,18 @@ impl Cluster {
         connection: &mut CallConnection,
         seen: &mut Option<u64>,
     ) -> Result<bool, CallError> {
-        let NodeStatus { load, free_bytes, no_disk, copies, checked, accepted, pools, eviction_cost, .. } =
-            *self.status.lock();
+        let NodeStatus {
+            load,
+            free_bytes,
+            no_disk,
+            copies,
+            checked,
+            accepted,
+            pools,
+            eviction_cost,
+            repaired_bytes,
+            ..
+        } = *self.status.lock();
         let heartbeat = v1::NodeHeartbeat {
             load,
             free_bytes,
@@ -198,6 +227,7 @@ impl Cluster {
             host: self.identity.host.clone(),
             stopping: self.stop.is_cancelled(),
             uptime_ms: Some(self.now().as_millis() as u64),
+            repaired_bytes,
             accepted_bytes: accepted.free_bytes,
             accepted_idle_ms: accepted.max_idle.as_millis() as u64,
             ..Default::default()

@@ -43,6 +43,7 @@ mod search;
 mod shared_policy;
 mod snapshot;
 mod spill;
+mod split_blocks;
 mod transfer;
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
@@ -50,6 +51,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use kvkeep_cluster::identity::{AddressSource, PeerAddress};
 use kvkeep_cluster::{Advertisements, Location, NodeStatus, PeerHealth, PrefixHash, PrefixIndex};
 use kvkeep_core::{Digest, Error, ErrorKind, InstanceId, MemberId, Result, TenantId};
 use kvkeep_raft::GroupHandle;
@@ -122,7 +124,7 @@ pub(crate) struct Cluster {
 /// Another node of the cluster.
 struct RemoteNode {
     id: MemberId,
-    address: RwLock<String>,
+    address: Mutex<PeerAddress>,
     health: Mutex<PeerHealth>,
     /// The names of its zone and its host.
     location: Mutex<(String, String)>,
@@ -146,6 +148,13 @@ struct RemoteNode {
     known_since: Instant,
     /// Cancelled when it is removed. If it is restored, it gets new connections and tasks.
     forgotten: CancellationToken,
+}
+
+impl RemoteNode {
+    /// The address at which to call it.
+    fn address(&self) -> String {
+        self.address.lock().current().to_owned()
+    }
 }
 
 /// What the eviction policies of two nodes tell each other with their heartbeats.
@@ -238,15 +247,20 @@ impl Cluster {
         self.nodes.read().get(&id).cloned()
     }
 
-    /// Sets the address of another node, and connects to it if it is new.
+    /// Notes the address of another node in the catalogue, and connects to it if it is new.
     fn set_address(self: &Arc<Self>, id: MemberId, address: &str) {
+        self.learn_address(id, address, AddressSource::Catalogue);
+    }
+
+    /// As [`Self::set_address`], for an address from any source.
+    fn learn_address(self: &Arc<Self>, id: MemberId, address: &str, source: AddressSource) {
         if id == self.member() || id.0 == 0 || address.is_empty() {
             return;
         }
         if let Some(known) = self.node(id) {
-            if *known.address.read() != address {
+            if known.address.lock().learn(address, source) {
                 tracing::info!(node = %id, address, "another node has a new address");
-                *known.address.write() = address.to_owned();
+                known.calls.clear();
                 self.addresses.notify_waiters();
             }
             return;
@@ -254,7 +268,7 @@ impl Cluster {
         let (raft, queue) = mpsc::channel(MAX_QUEUED_MESSAGES);
         let node = Arc::new(RemoteNode {
             id,
-            address: RwLock::new(address.to_owned()),
+            address: Mutex::new(PeerAddress::new(address, source)),
             health: Mutex::default(),
             location: Mutex::default(),
             raft,

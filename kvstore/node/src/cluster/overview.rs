@@ -63,7 +63,7 @@ impl Cluster {
             match health.silent_for(now) {
                 // A node that has just stopped has closed its connection, and one whose host has failed is silent.
                 Some(silent) if health.is_cut_off() && silent < SILENT_AFTER && !node.starts.lock().is_empty() => {
-                    Some(format!("its heartbeats arrive, but this node cannot connect to {}", node.address.read()))
+                    Some(format!("its heartbeats arrive, but this node cannot connect to {}", node.address()))
                 }
                 None if !health.is_cut_off() && now > REFUSED_RETRY + SILENT_AFTER => {
                     Some("it runs, but does not connect to this node".to_owned())

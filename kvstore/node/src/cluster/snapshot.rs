@@ -35,7 +35,7 @@ impl NetworkSnapshot {
     pub(super) fn open(cluster: &Arc<Cluster>, runtime: &Handle, group: RaftGroupId, to: NodeId) -> Result<Self> {
         let to = MemberId(to.number());
         let node = cluster.node(to).ok_or_else(|| lost("the address of the node is unknown"))?;
-        let address = node.address.read().clone();
+        let address = node.address();
         let purpose = Purpose::Snapshot(Snapshot { group: group.number() });
         let dialing = cluster.identity.dial(&address, to, purpose, DIAL_TIMEOUT);
         let (mut connection, _) = runtime.block_on(dialing).map_err(lost)?;

@@ -13,11 +13,14 @@
 //! - `life` tests joins, restarts and removals.
 //! - `mistakes` tests that wrong removals and nodes in a crash loop cost nothing.
 //! - `recovery` tests that a cluster continues after most of its voting nodes were lost.
+//! - `addresses` tests that any or all nodes can return at new addresses.
 //! - `strangers` tests nodes with the wrong data folder, and clients that behave like nodes.
+//! - `readiness` tests that the next node may go as soon as all are ready.
 //! - `restarts` tests that no call fails while nodes restart one by one.
 
 #![expect(clippy::unwrap_used, reason = "all code here is a test, where an unwrap is an assertion")]
 
+mod addresses;
 mod connections;
 mod copies;
 mod durable;
@@ -26,6 +29,7 @@ mod holders;
 mod life;
 mod mistakes;
 mod pooled;
+mod readiness;
 mod recovery;
 mod restarts;
 mod sessions;

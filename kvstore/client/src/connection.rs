@@ -155,6 +155,8 @@ pub(crate) struct Greeting {
     max_envelope_bytes: usize,
     /// 0: the server is not a node of a cluster, or does not say so.
     pub(crate) cluster_id: u64,
+    /// Another node of the cluster should be used.
+    pub(crate) is_out_of_service: bool,
     /// 0: the server does not take reports of abandoned calls.
     pub(crate) connection_id: u64,
     /// Memory that one reserve can get, in bytes.
@@ -239,6 +241,7 @@ impl Greeting {
             max_prompt_keys: or(l.max_prompt_keys, or(l.max_batch_keys, 256)) as usize,
             max_envelope_bytes: or(l.max_envelope_bytes, 64 << 10) as usize,
             cluster_id: reply.cluster_id,
+            is_out_of_service: reply.out_of_service,
             connection_id: reply.connection_id,
             max_reserve_bytes: l.max_reserve_bytes,
         })

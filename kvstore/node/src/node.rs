@@ -7,9 +7,9 @@ use std::fs::File;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use futures_util::FutureExt as _;
 use kvkeep_core::{InstanceId, Result};
 use kvkeep_store::BlockStore;
-use kvkeep_store::clock::Clock;
 use kvkeep_store::clock_record::ClockRecord;
 use kvkeep_store::namespaces::Views;
 use kvkeep_store::recovery::{self, Background};
@@ -18,6 +18,7 @@ use crate::api::grants::Grants;
 use crate::api::idle_sessions::IdleSessions;
 use crate::api::list_turns::ListTurns;
 use crate::api::members::MembersApi;
+use crate::api::readiness::Readiness;
 use crate::api::{Api, ArchiveApi, CatalogueApi, InspectApi, NodesApi, SessionApi};
 use crate::archive::{ArchiveTier, Removals};
 use crate::catalogue::consensus::{Consensus, Peers};
@@ -27,8 +28,9 @@ use crate::catalogue::{Registry, refuse_orphans, stored_cluster_id};
 use crate::clients::Clients;
 use crate::clients::auth::Authenticator;
 use crate::clients::connection::Instances;
+use crate::clocks::{ClockWatch, start_clock};
 use crate::cluster::{Cluster, ClusterMember, ClusterTransport, joined, recovered_cluster};
-use crate::config::{Config, PolicyClock};
+use crate::config::Config;
 use crate::read::ReadPath;
 use crate::sessions::Sessions;
 use crate::sessions::group::SessionGroup;
@@ -92,8 +94,7 @@ impl Node {
         let keys = NodeKeys::open(&config)?;
         let bucket = ArchiveTier::open_bucket(&config)?;
         refuse_orphans(data_dir)?;
-        let recorded_ms = ClockRecord::of(data_dir).read();
-        let clock = Arc::new(Clock::new(config.policy_clock == PolicyClock::Request).after(recorded_ms));
+        let clock = cluster.as_ref().map_or_else(|| start_clock(&config), |cluster| Arc::clone(&cluster.clock));
         let stamps = Arc::clone(&clock);
         let stamp = Arc::new(move || stamps.steady_unix_ms());
         let peers = cluster
@@ -106,6 +107,7 @@ impl Node {
             // Other nodes can connect from now on, so they must be able to check to which cluster the log belongs.
             let stored = stored_cluster_id(&consensus)?.or_else(|| recovered_cluster(data_dir));
             cluster.identify(consensus.member(), stored.unwrap_or_default());
+            cluster.start(&config.cluster.join);
         }
         let views = Arc::new(Views::default());
         let catalogue = Arc::new(Registry::open(&consensus, data_dir, Arc::clone(&views))?);
@@ -113,6 +115,7 @@ impl Node {
             cluster.identify(consensus.member(), catalogue.cluster_id());
         }
         let group = SessionGroup::open(&consensus)?;
+        let clock_watch = ClockWatch::open(&config, &clock, &group, &catalogue)?;
         let update = || catalogue.group().catch_up_blocking(MAX_CATCH_UP);
         // Without other nodes, nobody has newer namespaces.
         let has_others = cluster.is_some() && !catalogue.group().is_alone()?;
@@ -158,6 +161,8 @@ impl Node {
             archive: archive.clone(),
             idle: Arc::clone(&idle),
             list_turns: list_turns.clone(),
+            readiness: Readiness::new(&catalogue, &sessions, cluster.as_ref()),
+            clock_watch: Arc::clone(&clock_watch),
             epoch: rand::random(),
             fsck_runs: Default::default(),
         });
@@ -201,6 +206,7 @@ impl Node {
             },
             members_api,
             inspect_api,
+            clock_watch,
             reads,
             config: Arc::clone(&config),
             blocks: Arc::clone(&blocks),
@@ -214,6 +220,7 @@ impl Node {
             endpoints: OnceLock::new(),
             grants: Grants::new(&blocks, cluster.as_ref().map(|cluster| &cluster.remote)),
             last_replies: Arc::default(),
+            mobile_clients: Default::default(),
         });
         let node = Arc::new(Self {
             config,
@@ -242,6 +249,7 @@ impl Node {
         self.blocks.spawn(Arc::clone(self).tick());
         let record = ClockRecord::of(&self.config.data_dir);
         self.blocks.spawn(record.keep(Arc::clone(&self.blocks.clock), self.blocks.stopping().clone()));
+        self.blocks.spawn(Arc::clone(&self.api.clock_watch).watch(self.blocks.stopping().clone()));
         self.telemetry.start();
         self.namespaces.start();
         self.sessions.start(self.removals.clone());
@@ -250,6 +258,8 @@ impl Node {
         }
         if let Some(cluster) = &self.cluster {
             cluster.start(&self.blocks, &self.telemetry.counters);
+            let coming_back = Arc::clone(&self.api.inspect_api.readiness).come_back();
+            self.blocks.spawn(self.blocks.stopping().clone().run_until_cancelled_owned(coming_back).map(drop));
         }
     }
 

@@ -348,6 +348,15 @@ impl RaftGroup {
             }
             self.learners.awaits(message.from, self.node.raft.raft_log.last_index() + message.entries.len() as u64);
         }
+        // A leader announces a commit only up to what this member has acknowledged, so it was synced once.
+        let last = self.node.raft.raft_log.last_index();
+        let is_current = message.term >= self.node.raft.term;
+        if message.get_msg_type() == MessageType::MsgHeartbeat && is_current && message.commit > last {
+            let lost = "the log lacks entries that this node has acknowledged, as an outdated copy of its data folder does: start the \
+                        node on its newest folder, or on an empty one with --join";
+            let error = Error::new(ErrorKind::Corrupt, lost).with("group", self.id);
+            return Err(error.with("acknowledged", message.commit).with("last", last));
+        }
         // See `tick`.
         if message.get_msg_type() == MessageType::MsgTimeoutNow && self.is_installing() {
             return Ok(());

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use kvkeep_cluster::membership::is_removed;
 use kvkeep_codec::{Codec, Isa};
 use kvkeep_core::catalogue::NamespaceRecord;
 use kvkeep_core::directory::{BlockView, Usage};
@@ -22,11 +21,13 @@ use kvkeep_wire::convert;
 use super::fsck_runs::FsckRuns;
 use super::idle_sessions::IdleSessions;
 use super::list_turns::ListTurns;
+use super::readiness::Readiness;
 use super::{ApiCall, page_size, unknown_page};
 use crate::archive::ArchiveTier;
 use crate::catalogue::Registry;
 use crate::clients::Clients;
 use crate::clients::connection::Via;
+use crate::clocks::ClockWatch;
 use crate::cluster::ClusterMember;
 use crate::config::address::BlockListen;
 use crate::config::{Config, Listen, machine};
@@ -69,6 +70,8 @@ pub(crate) struct InspectApi {
     pub archive: Option<Arc<ArchiveTier>>,
     pub idle: Arc<IdleSessions>,
     pub list_turns: ListTurns,
+    pub clock_watch: Arc<ClockWatch>,
+    pub readiness: Arc<Readiness>,
     /// A number that changes with every start.
     pub epoch: u64,
     pub fsck_runs: FsckRuns,
@@ -138,17 +141,10 @@ impl InspectApi {
         Ok(v1::LatestEventReply { sequence, weights_current })
     }
 
-    /// Whether this node was removed from its cluster, so that it is not ready for clients.
-    pub fn is_removed(&self) -> bool {
-        let Some(cluster) = &self.cluster else { return false };
-        let is_recorded = is_removed(cluster.connections.member(), &self.catalogue.members().borrow());
-        is_recorded || cluster.connections.is_refused_as_removed(self.catalogue.group().leader())
-    }
-
     /// Returns the part of the status that needs no checks.
     pub(super) async fn figures(&self, call: &ApiCall) -> Result<v1::StatusReply> {
         let state = match self.blocks.stopping().is_cancelled() {
-            _ if self.is_removed() => "removed",
+            _ if self.readiness.is_removed() => "removed",
             true => "draining",
             false => "serving",
         };
@@ -176,6 +172,7 @@ impl InspectApi {
             state: figures.state,
             transports: figures.transports,
             session_problems,
+            node_warnings: Vec::from_iter(self.cluster.as_ref().and_then(|cluster| cluster.split_blocks.warning())),
             ..Default::default()
         })
     }
@@ -185,6 +182,7 @@ impl InspectApi {
         if request.brief {
             return self.brief_status(call).await;
         }
+        self.readiness.settle().await;
         let report = &self.blocks.report;
         let mut warnings = report.warnings.clone();
         warnings.extend(machine::memory_shortage(self.config.dram.bytes));
@@ -201,6 +199,8 @@ impl InspectApi {
         if let Some(error) = self.catalogue.failure() {
             warnings.push(format!("raft: namespaces cannot be changed; check the disk, then restart: {error}"));
         }
+        warnings
+            .extend(self.readiness.outdated_folder().map(|found| format!("{}; {}", found.problem, found.next_step)));
         warnings.extend(self.clients.reload_failures.warnings());
         warnings.extend(self.telemetry.planning_warnings());
         warnings.extend(
@@ -208,6 +208,9 @@ impl InspectApi {
         );
         warnings.extend(self.idle.forgotten_archive().map(str::to_owned));
         warnings.extend(self.sessions.implicit.warning());
+        warnings.extend(self.clock_watch.warnings().iter().map(|p| format!("{}; {}", p.problem, p.next_step)));
+        let split_blocks = self.cluster.as_ref().and_then(|cluster| cluster.split_blocks.warning());
+        warnings.extend(split_blocks.map(|found| format!("{}; {}", found.problem, found.next_step)));
         let figures = self.figures(call).await?;
         let member = self.cluster.as_ref().filter(|_| figures.state != "removed");
         let refusals = member.map(|cluster| cluster.connections.refusals()).unwrap_or_default();
@@ -229,11 +232,13 @@ impl InspectApi {
                 .top_labels
                 .top(TOP_LABELS)
                 .into_iter()
+                .filter(|(tenant, ..)| !self.catalogue.is_removed_tenant(*tenant))
                 .map(|top| self.label_to_proto(top))
                 .collect(),
             plan: self.telemetry.plan_comparison(),
             compression: self.compression(),
             session_problems: health.own,
+            not_ready: self.readiness.obstacle(),
             durations: self.telemetry.durations.to_proto(),
             ..figures
         })
@@ -241,7 +246,7 @@ impl InspectApi {
 
     /// Returns the problems of the sessions. `may_reuse`: the count of a large store may be some seconds old.
     pub(super) async fn session_health(&self, may_reuse: bool) -> SessionHealth {
-        match self.cluster.as_ref().filter(|_| self.is_removed()) {
+        match self.cluster.as_ref().filter(|_| self.readiness.is_removed()) {
             Some(cluster) => SessionHealth::of_removed(cluster.connections.member()),
             None => self.sessions.checks.health(may_reuse, self.archive_problems()).await,
         }

@@ -106,10 +106,11 @@ roles! {
         DrainNode: DrainNodeRequest => |m, _| Some(format!("node {}{}", m.node, if m.cancel { ", cancelled" } else { "" })),
         ShowNode: ShowNodeRequest,
         ClusterStatus: ClusterStatusRequest,
+        ConfirmClock: ConfirmClockRequest => |m, _| m.unix_ms.map(|ms| format!("clock {ms}")),
         CheckRdma: CheckRdmaRequest,
         ListTenants: ListTenantsRequest,
         SetTenantQuota: SetTenantQuotaRequest => |m, _| Some(format!("tenant {}", m.tenant)),
-        RemoveTenant: RemoveTenantRequest => |m, _| Some(format!("tenant {}", m.tenant)),
+        RemoveTenant: RemoveTenantRequest => |m, _| Some(format!("tenant {}{}", m.tenant, if m.force { ", forced" } else { "" })),
         ArchiveStatus: ArchiveStatusRequest,
         ListArchive: ListArchiveRequest,
         RestoreArchived: RestoreArchivedRequest => |m, _| Some(format!("archive {}", m.copy_id)),
@@ -176,8 +177,13 @@ impl Api {
     /// Checks that a client has the role `needed`. A refusal is logged.
     ///
     /// # Errors
-    /// `Denied`.
+    /// `Denied`; `Unavailable` if this node's data folder is outdated, and the call is not an operator's.
     pub fn check_role(&self, hello: &ClientHello, token: Option<&TokenUse>, call: &str, needed: Role) -> Result<()> {
+        if let Some(cluster) =
+            self.cluster.as_ref().filter(|_| hello.is_node || needed != Role::Admin && call != "Cancel")
+        {
+            cluster.connections.check_folder()?;
+        }
         if hello.is_node {
             return Ok(());
         }

@@ -9,6 +9,7 @@ use kvkeep_cluster::identity::AddressSource;
 use kvkeep_cluster::pool::EvictionCost;
 use kvkeep_cluster::{AcceptedPrefixes, Location, NodeStatus, PrefixHash, SILENT_AFTER};
 use kvkeep_core::catalogue::removed_member;
+use kvkeep_core::clock::ClockReport;
 use kvkeep_core::{Error, ErrorKind, MemberId, Result};
 use kvkeep_proto::v1;
 use kvkeep_proto::v1::envelope::Message;
@@ -18,13 +19,12 @@ use kvkeep_wire::reader::FrameReader;
 
 use super::membership::Membership;
 use super::snapshot::{MAX_PIECE_BYTES, PIECE_TIMEOUT};
-use super::{Cluster, RemoteNode};
+use super::witness::{TWO_NODES, Witness};
+use super::{Cluster, RemoteNode, rendezvous};
 use crate::clients::starting;
 
 /// A connection with heartbeats has ended if nothing arrives for this long: a host without power does not close it.
 const CONTROL_TIMEOUT: Duration = Duration::from_secs(5);
-const TWO_NODES: &str =
-    "two nodes have the same number: one of them runs on a copy of the other's data folder. Stop the copy";
 /// Largest frame with raft messages or advertisements, in bytes.
 const MAX_CONTROL_BYTES: usize = 128 << 20;
 /// Maximum number of new advertisements that wait for the eviction policy. It does not learn from further ones.
@@ -59,10 +59,16 @@ impl Cluster {
             }
             Some(Purpose::Calls(_)) if membership.is_none() => Err(starting()),
             _ if is_unidentified => Err(starting()),
+            Some(Purpose::Meet(_)) if sender == self.member() && hello.start == self.identity.start => {
+                Err(Error::new(ErrorKind::Unavailable, "this entry of --join is the node itself"))
+            }
             _ => {
                 self.check_sender(sender, hello.catalogue_index, membership).await?;
-                self.check_start(sender, hello.start)?;
-                Ok(reply)
+                let witness = &self.identity.witness;
+                let outdated_by = witness.check_hello(hello)?;
+                let is_meeting = matches!(hello.purpose, Some(Purpose::Meet(_)));
+                let nodes = if is_meeting { rendezvous::reached_nodes(self) } else { Vec::new() };
+                Ok(v1::NodeHelloReply { start: self.identity.start, mark: witness.mark(), outdated_by, nodes, ..reply })
             }
         }
     }
@@ -81,18 +87,6 @@ impl Cluster {
         }
     }
 
-    /// Fails if another process with the number of the sender is connected and sends heartbeats. Its raft messages must not mix
-    /// with those of the sender. When a node restarts, its old connection has ended or is silent.
-    fn check_start(&self, sender: MemberId, start: u32) -> Result<()> {
-        // A node that was never heard is silent since the start of this one.
-        let silent_for = self.silent_for(sender).unwrap_or(self.now());
-        let Some(node) = self.node(sender).filter(|_| silent_for < SILENT_AFTER) else { return Ok(()) };
-        if node.starts.lock().iter().all(|other| *other == start) {
-            return Ok(());
-        }
-        Err(Error::new(ErrorKind::Conflict, TWO_NODES).with("node", sender))
-    }
-
     /// Fails if the sender was removed from the cluster.
     async fn check_sender(&self, sender: MemberId, its_index: u64, membership: Option<&Membership>) -> Result<()> {
         if sender == self.member() {
@@ -107,10 +101,11 @@ impl Cluster {
     }
 
     /// Reads the messages of another node until the connection ends.
-    pub(crate) async fn read_control(&self, sender: MemberId, start: u32, mut frames: FrameReader) -> io::Result<()> {
-        let node = self.node(sender).ok_or_else(|| io::Error::other("the sender has no address"))?;
-        node.starts.lock().push(start);
-        let _open = OpenStart { node: &node, start };
+    pub(crate) async fn read_control(&self, hello: &v1::NodeHello, mut frames: FrameReader) -> io::Result<()> {
+        let node = self.node(MemberId(hello.node)).ok_or_else(|| io::Error::other("the sender has no address"))?;
+        let witness = &self.identity.witness;
+        let _open = OpenStart { witness, node: node.id, start: hello.start };
+        witness.heard(node.id, hello.start, hello.mark, &[])?;
         // The first heartbeat begins the list. After a pause, this node also accepts connections that the sender has given up.
         let mut list = None;
         frames.timeout = Some(CONTROL_TIMEOUT);
@@ -124,8 +119,15 @@ impl Cluster {
                 return Err(io::Error::new(io::ErrorKind::InvalidData, "a frame is too large"));
             }
             match frames.envelope(head.envelope as usize).await?.message {
-                Some(Message::Raft(v1::RaftMessages { group, messages })) => self.receive_raft(&node, group, &messages),
-                Some(Message::NodeHeartbeat(heartbeat)) => self.receive_heartbeat(&node, &mut list, &heartbeat)?,
+                Some(Message::Raft(v1::RaftMessages { group, messages })) => {
+                    if witness.lets_through(node.id, hello.start) {
+                        self.receive_raft(&node, group, &messages);
+                    }
+                }
+                Some(Message::NodeHeartbeat(heartbeat)) => {
+                    witness.heard(node.id, hello.start, heartbeat.mark, &heartbeat.reports)?;
+                    self.receive_heartbeat(&node, &mut list, &heartbeat)?;
+                }
                 _ => return Err(io::Error::new(io::ErrorKind::InvalidData, "this message needs another connection")),
             }
             if node.forgotten.is_cancelled() {
@@ -178,6 +180,9 @@ impl Cluster {
             uptime: heartbeat.uptime_ms.map(Duration::from_millis),
         };
         node.health.lock().heartbeat(self.now(), status);
+        if let Some(v1::NodeClockReport { wall_ms, stamp_ms, passed_ms }) = heartbeat.clock {
+            self.clock.decide(|clock, now, _| clock.hear(node.id, ClockReport { wall_ms, stamp_ms, passed_ms }, now));
+        }
         *node.location.lock() = (zone.clone(), host.clone());
         if heartbeat.restart {
             let begun =
@@ -237,18 +242,16 @@ impl Cluster {
     }
 }
 
-/// Forgets the start of a node when its control connection ends.
+/// Tells the witness when a control connection ends.
 struct OpenStart<'a> {
-    node: &'a RemoteNode,
+    witness: &'a Witness,
+    node: MemberId,
     start: u32,
 }
 
 impl Drop for OpenStart<'_> {
     fn drop(&mut self) {
-        let mut starts = self.node.starts.lock();
-        if let Some(at) = starts.iter().position(|start| *start == self.start) {
-            starts.swap_remove(at);
-        }
+        self.witness.disconnected(self.node, self.start);
     }
 }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use kvkeep_cluster::pool::EvictionCost;
 use kvkeep_cluster::{Changes, NodeStatus, PrefixHash};
+use kvkeep_core::clock::{ClockReport, NodeClock};
 use kvkeep_core::{Error, ErrorKind, MemberId};
 use kvkeep_proto::v1;
 use kvkeep_proto::v1::envelope::Message;
@@ -67,6 +68,7 @@ impl Peers for ClusterTransport {
 
     fn add_group(&self, id: RaftGroupId, group: GroupHandle) {
         self.0.groups.write().insert(id.number(), group);
+        self.0.identity.witness.wake();
     }
 
     fn check_commands(&self, version: u32) -> kvkeep_core::Result<()> {
@@ -76,6 +78,9 @@ impl Peers for ClusterTransport {
 
 impl RaftTransport for ClusterTransport {
     fn send(&self, group: RaftGroupId, messages: Vec<RaftMessage>) {
+        if !self.0.identity.witness.is_member() {
+            return;
+        }
         for message in messages {
             let Some(node) = self.0.node(MemberId(message.to)) else { continue };
             // If the queue is full, the node is slow or unreachable.
@@ -97,18 +102,20 @@ impl Cluster {
             let dialing = self.identity.dial(&address, node.id, Purpose::Control(Control {}), DIAL_TIMEOUT);
             let dialed = tokio::select! {
                 dialed = dialing => dialed,
-                () = self.has_moved(&node, &address) => continue,
+                () = self.has_moved(&node, &address, None) => continue,
             };
             node.health.lock().set_cut_off(dialed.is_err());
+            self.identity.witness.dialed(node.id, dialed.is_ok());
             let has_other_address = node.address.lock().dialed(&address, dialed.is_ok());
             match dialed {
-                Ok((mut connection, _)) => {
+                Ok((mut connection, reply)) => {
+                    let start = reply.mark.map(|_| reply.start);
                     tracing::info!(node = %node.id, address, "connected to another node");
                     pause = FIRST_PAUSE;
                     *node.refusal.lock() = None;
                     let sent = tokio::select! {
                         sent = self.send_control(&node, &mut connection, &mut queue) => sent,
-                        () = self.has_moved(&node, &address) => Err(io::Error::other("the node has moved").into()),
+                        () = self.has_moved(&node, &address, start) => Err(io::Error::other("the node has moved").into()),
                     };
                     let Err(error) = sent else { return };
                     tracing::info!(node = %node.id, address, ?error, "lost the connection to another node");
@@ -139,11 +146,13 @@ impl Cluster {
         }
     }
 
-    /// Waits until the node is no longer to be called at this address.
-    async fn has_moved(&self, node: &RemoteNode, address: &str) {
+    /// Waits until the node is no longer to be called at this address, or is another process than the one with this `start`. The second
+    /// happens when a name leads to a new host.
+    async fn has_moved(&self, node: &RemoteNode, address: &str, start: Option<u32>) {
         loop {
             let changed = self.addresses.notified();
-            if node.address() != address {
+            let is_replaced = start.zip(self.identity.witness.follows(node.id)).is_some_and(|(old, new)| old != new);
+            if is_replaced || node.address() != address {
                 return;
             }
             changed.await;
@@ -165,6 +174,8 @@ impl Cluster {
         let mut advertised = self.advertised.subscribe();
         // Number of the last change that the other node has. `None`: it needs the whole list.
         let mut seen = None;
+        let mut reported = None;
+        let mut has_sent_raft = false;
         let mut next = tokio::time::Instant::now();
         let mut is_stopping = false;
         let mut has_news = false;
@@ -175,10 +186,16 @@ impl Cluster {
                 () = self.closed.cancelled() => return Ok(()),
                 // The next heartbeat says so. Raft messages continue until another node leads the groups.
                 () = self.stop.cancelled(), if !is_stopping => (is_stopping, next) = (true, tokio::time::Instant::now()),
-                Some(first) = queue.recv() => send_messages(connection, first, queue).await?,
+                Some(first) = queue.recv() => {
+                    // Before the other node counts a vote, it must know this one's clock, and that its start was admitted.
+                    if !std::mem::replace(&mut has_sent_raft, true) {
+                        self.send_heartbeat(node, connection, &mut seen, &mut reported).await?;
+                    }
+                    send_messages(connection, first, queue).await?;
+                }
                 () = tokio::time::sleep_until(next) => {
                     next = tokio::time::Instant::now() + HEARTBEAT_EVERY;
-                    if self.send_heartbeat(node, connection, &mut seen).await? {
+                    if self.send_heartbeat(node, connection, &mut seen, &mut reported).await? {
                         next = tokio::time::Instant::now();
                     }
                     advertised.mark_unchanged();
@@ -193,6 +210,7 @@ impl Cluster {
             if node.forgotten.is_cancelled() {
                 return Err(io::Error::other("the node was removed").into());
             }
+            self.check_folder().map_err(io::Error::other)?;
         }
     }
 
@@ -202,6 +220,7 @@ impl Cluster {
         node: &RemoteNode,
         connection: &mut CallConnection,
         seen: &mut Option<u64>,
+        reported: &mut Option<u64>,
     ) -> Result<bool, CallError> {
         let NodeStatus {
             load,
@@ -215,7 +234,9 @@ impl Cluster {
             repaired_bytes,
             ..
         } = *self.status.lock();
+        let ClockReport { wall_ms, stamp_ms, passed_ms } = self.clock.decide(NodeClock::report);
         let heartbeat = v1::NodeHeartbeat {
+            clock: Some(v1::NodeClockReport { wall_ms, stamp_ms, passed_ms }),
             load,
             free_bytes,
             checked,
@@ -223,6 +244,8 @@ impl Cluster {
             copies,
             pools,
             eviction_cost: eviction_cost.map(EvictionCost::uses_per_s),
+            mark: self.identity.witness.mark(),
+            reports: self.identity.witness.reports(reported),
             zone: self.identity.zone.clone(),
             host: self.identity.host.clone(),
             stopping: self.stop.is_cancelled(),

@@ -18,6 +18,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::{TlsConnector, rustls};
 
+use super::witness::Witness;
 use crate::catalogue::consensus::Consensus;
 use crate::config::Config;
 use crate::config::cluster_secret::ClusterSecret;
@@ -49,6 +50,7 @@ pub(super) struct Identity {
     tls_name: Option<ServerName<'static>>,
     /// A random number of this start.
     pub(super) start: u32,
+    pub(super) witness: Witness,
     /// 0 until it is known.
     pub(super) member: AtomicU64,
     /// 0 until it is known.
@@ -76,6 +78,7 @@ impl Identity {
         };
         let tls = if config.listen.plain_blocks { tls.as_ref().map(kvkeep_wire::plain_blocks::request) } else { tls };
         let secret = ClusterSecret::read(secret)?;
+        let start = rand::random();
         Ok(Some(Self {
             other_secret: secret.read_other(config.cluster.other_secret_file.as_deref())?,
             secret,
@@ -85,7 +88,8 @@ impl Identity {
             host: config.cluster.host.clone().unwrap_or_else(boot_id),
             tls,
             tls_name: config.cluster.tls_name.as_deref().map(tls_name).transpose()?,
-            start: rand::random(),
+            start,
+            witness: Witness::new(start, &config.data_dir),
             member: AtomicU64::new(0),
             cluster: AtomicU64::new(0),
             catalogue_index: AtomicU64::new(0),
@@ -151,6 +155,7 @@ impl Identity {
         purpose: Purpose,
         timeout: Duration,
     ) -> Result<(CallConnection, v1::NodeHelloReply)> {
+        self.witness.check_own()?;
         let dialing = async {
             let mut connection = self.connect(address, timeout).await.map_err(|e| no_connection(address, &e))?;
             let hello = v1::NodeHello {
@@ -163,10 +168,12 @@ impl Identity {
                 start: self.start,
                 catalogue_version: CatalogueCommand::VERSION,
                 catalogue_index: self.catalogue_index.load(Ordering::Relaxed),
+                mark: self.witness.mark(),
+                receiver_mark: self.witness.newest(to),
                 purpose: Some(purpose),
             };
             match connection.call(Message::NodeHello(hello)).await.map_err(|e| failed(address, e))? {
-                Message::NodeHelloReply(reply) => Ok((connection, reply)),
+                Message::NodeHelloReply(reply) => self.witness.check_reply(&reply).map(|()| (connection, reply)),
                 _ => Err(Error::new(ErrorKind::Unavailable, "the answer to the hello has the wrong type")),
             }
         };

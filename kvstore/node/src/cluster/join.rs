@@ -96,6 +96,7 @@ impl Cluster {
 
     /// Sets the numbers of this node and of its cluster when they are known. 0: the cluster is unknown.
     pub(crate) fn identify(&self, member: MemberId, cluster_id: u64) {
+        self.identity.witness.identify(member, cluster_id);
         // The order matters: other nodes can connect when this node has a number.
         if cluster_id != 0 {
             self.identity.cluster.store(cluster_id, Ordering::Release);

@@ -87,6 +87,7 @@ impl Membership {
             node: node.0,
             cluster_id: self.cluster.identity.cluster_id(),
             nodes: members.iter().filter(|member| !member.removed).map(address).collect(),
+            ..Default::default()
         }
     }
 
@@ -128,6 +129,8 @@ impl Membership {
                 cluster.forget(node.id);
             }
         }
+        let connected: Vec<_> = cluster.nodes.read().keys().copied().collect();
+        cluster.identity.witness.retain(|node| connected.contains(&node) || !is_removed(node, records));
     }
 
     /// Makes the next change of a group that this node leads. Returns whether its members have changed.

@@ -17,6 +17,8 @@
 //! `prefix_moves` (which node keeps a prefix that two have), `spill` (with `cold_prefixes`), and `pooling` (with `placer`, `shared_policy` and
 //! `client_memory`).
 //!
+//! `witness` keeps copies of a data folder out of the cluster, and `rendezvous` finds nodes that have moved.
+//!
 //! `kvkeep_cluster` decides which node to ask. A put and a hit on this node never wait for another node.
 
 mod accept;
@@ -38,6 +40,7 @@ mod prefix_moves;
 mod raft_members;
 mod rdma_links;
 mod remote;
+mod rendezvous;
 mod replicas;
 mod search;
 mod shared_policy;
@@ -45,6 +48,7 @@ mod snapshot;
 mod spill;
 mod split_blocks;
 mod transfer;
+mod witness;
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
@@ -55,6 +59,7 @@ use kvkeep_cluster::identity::{AddressSource, PeerAddress};
 use kvkeep_cluster::{Advertisements, Location, NodeStatus, PeerHealth, PrefixHash, PrefixIndex};
 use kvkeep_core::{Digest, Error, ErrorKind, InstanceId, MemberId, Result, TenantId};
 use kvkeep_raft::GroupHandle;
+use kvkeep_store::clock::Clock;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::sync::CancellationToken;
@@ -89,6 +94,8 @@ const MAX_HISTORIES: usize = 16_384;
 /// The connections of this node to the others.
 pub(crate) struct Cluster {
     identity: Identity,
+    /// It exists before the node is open, so that even the first heartbeats count.
+    pub(crate) clock: Arc<Clock>,
     nodes: RwLock<BTreeMap<MemberId, Arc<RemoteNode>>>,
     /// Raft groups that can receive messages.
     groups: RwLock<HashMap<u64, GroupHandle>>,
@@ -114,7 +121,7 @@ pub(crate) struct Cluster {
     stop: CancellationToken,
     /// Ends the connections to the other nodes.
     closed: CancellationToken,
-    /// Notified when the address of a node has changed.
+    /// Notified when the address or the process of a node has changed.
     addresses: Notify,
 
     /// The last node of another cluster that has taken this one for a member of its own: the time, and its address.
@@ -137,8 +144,6 @@ struct RemoteNode {
     transfers: Transfers,
     links: PeerLinks,
     policy: Mutex<PolicyMail>,
-    /// The numbers of its starts whose control connections are open.
-    starts: Mutex<Vec<u32>>,
     /// Why it refuses this node, or this node does not trust it.
     refusal: Mutex<Option<String>>,
     /// It can apply the commands of the catalogue up to this version, as far as it has announced that.
@@ -186,6 +191,7 @@ impl Cluster {
         };
         Ok(Some(Arc::new(Self {
             identity,
+            clock: crate::clocks::start_clock(config),
             nodes: RwLock::default(),
             groups: RwLock::default(),
             index: Arc::default(),
@@ -202,6 +208,13 @@ impl Cluster {
             addresses: Notify::new(),
             former_peer: Mutex::default(),
         })))
+    }
+
+    /// Starts the work that must run while the node opens. `seeds` are the entries of `--join`.
+    pub(crate) fn start(self: &Arc<Self>, seeds: &[String]) {
+        crate::tasks::spawn(witness::review_starts(Arc::clone(self)));
+        crate::tasks::spawn(witness::store_marks(Arc::clone(self)));
+        crate::tasks::spawn(rendezvous::find_members(Arc::clone(self), seeds.to_vec()));
     }
 
     /// The number of this node. 0 until it has joined.
@@ -278,7 +291,6 @@ impl Cluster {
             transfers: Transfers::default(),
             links: PeerLinks::default(),
             policy: Mutex::default(),
-            starts: Mutex::default(),
             refusal: Mutex::default(),
             catalogue_version: AtomicU32::new(FIRST_CLUSTER_VERSION),
             catalogue_index: AtomicU64::new(0),

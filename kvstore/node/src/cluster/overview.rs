@@ -62,7 +62,7 @@ impl Cluster {
             let health = *node.health.lock();
             match health.silent_for(now) {
                 // A node that has just stopped has closed its connection, and one whose host has failed is silent.
-                Some(silent) if health.is_cut_off() && silent < SILENT_AFTER && !node.starts.lock().is_empty() => {
+                Some(_) if health.is_cut_off() && self.identity.witness.follows(node.id).is_some() => {
                     Some(format!("its heartbeats arrive, but this node cannot connect to {}", node.address()))
                 }
                 None if !health.is_cut_off() && now > REFUSED_RETRY + SILENT_AFTER => {

@@ -84,21 +84,21 @@ async fn accept(
     let api = acceptor.api.get().cloned();
     let sender = MemberId(hello.node);
     let membership = api.as_ref().and_then(|api| api.cluster.as_ref()).map(|member| &*member.membership);
-    let opened = cluster.greet(&hello, membership).await.map(Message::NodeHelloReply);
-    let refused = opened.is_err();
+    let opened = cluster.greet(&hello, membership).await;
+    let refused = !opened.as_ref().is_ok_and(|reply| reply.outdated_by.is_none());
     if let Err(error) = &opened
         && error.kind() != ErrorKind::Unavailable
     {
         tracing::warn!(%peer, node = %sender, %error, "refused a connection of another node");
     }
-    answer(&mut write, call, opened).await?;
+    answer(&mut write, call, opened.map(Message::NodeHelloReply)).await?;
     if refused {
         return Ok(());
     }
     drop(turn);
     cluster.connected(&hello);
-    match (hello.purpose, api) {
-        (Some(Purpose::Control(_)), _) => cluster.read_control(sender, hello.start, frames).await,
+    match (hello.purpose.clone(), api) {
+        (Some(Purpose::Control(_)), _) => cluster.read_control(&hello, frames).await,
         (Some(Purpose::Snapshot(Snapshot { group })), _) => {
             let mut frames = frames;
             let received = cluster.receive_snapshot(group, &mut frames).await;

@@ -12,8 +12,10 @@
 //! - `connections` tests that nodes have a budget of connections apart from clients, and close idle ones.
 //! - `life` tests joins, restarts and removals.
 //! - `mistakes` tests that wrong removals and nodes in a crash loop cost nothing.
+//! - `clocks` tests that one wrong clock deletes no session.
 //! - `recovery` tests that a cluster continues after most of its voting nodes were lost.
 //! - `addresses` tests that any or all nodes can return at new addresses.
+//! - `folders` tests that only one copy of a data folder is a member, and never an outdated one.
 //! - `strangers` tests nodes with the wrong data folder, and clients that behave like nodes.
 //! - `readiness` tests that the next node may go as soon as all are ready.
 //! - `restarts` tests that no call fails while nodes restart one by one.
@@ -21,10 +23,12 @@
 #![expect(clippy::unwrap_used, reason = "all code here is a test, where an unwrap is an assertion")]
 
 mod addresses;
+mod clocks;
 mod connections;
 mod copies;
 mod durable;
 mod failover;
+mod folders;
 mod holders;
 mod life;
 mod mistakes;

@@ -64,8 +64,9 @@ def passes(name: str, test: Callable[[], None]) -> bool:
 def run_inside(options: argparse.Namespace) -> int:
     tests = {}
     if "sequences" in options.only:
+        sequence = functools.partial(storage.Storage.run_sequence, events=options.events)
         for seed in range(options.seed, options.seed + options.seeds):
-            tests[f"seed-{seed}"] = functools.partial(storage.run, f"seed-{seed}", seed, storage.Storage.run_sequence)
+            tests[f"seed-{seed}"] = functools.partial(storage.run, f"seed-{seed}", seed, sequence)
     if "grow" in options.only:
         name = storage.MANUALS_RELEASE
         tests[name] = functools.partial(storage.run, name, 0, storage.Storage.grow_volumes)
@@ -88,6 +89,7 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=1, help="the first seed")
     parser.add_argument("--seeds", type=int, default=1, help="the number of sequences")
     parser.add_argument("--only", nargs="+", choices=PARTS, default=PARTS)
+    parser.add_argument("--events", nargs="+", choices=storage.EVENTS, default=list(storage.EVENTS))
     parser.add_argument("--jobs", type=int, default=2, help="concurrent installations, each of which requests 6 GiB")
     parser.add_argument("--inside", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()

@@ -55,16 +55,15 @@ def create_secrets(releases: list[str]) -> None:
 
 class Storage:
     def __init__(self, release: Release, writer: Writer, seed: int) -> None:
+        self.failures_in_rollouts: list[str] = []
         self._release = release
         self._writer = writer
         self._draw = random.Random(seed)
         self._pods = [f"{release.name}-{n}" for n in range(SERVERS)]
 
-    def run_sequence(self) -> None:
-        events = [self._upgrade, self._evict_all, self._lose_volumes, self._outage, self._outage_without_first_volume]
-        self._draw.shuffle(events)
-        for event in events:
-            event()
+    def run_sequence(self, events: list[str]) -> None:
+        for event in self._draw.sample(events, len(events)):
+            EVENTS[event](self)
 
     def grow_volumes(self) -> None:
         self._release.say("larger volumes, with the commands of the manual")
@@ -98,15 +97,14 @@ class Storage:
         self._writer.await_appends()
         before = len(self._writer.failures)
         yield
-        failures = self._writer.failures[before:]
-        require(not failures, "no append fails during a rollout", f"{len(failures)} did: {failures[:10]}")
+        self.failures_in_rollouts += self._writer.failures[before:]
 
-    def _upgrade(self) -> None:
+    def upgrade(self) -> None:
         with self._rollout():
             self._release.say("rolling upgrade")
             self._release.upgrade()
 
-    def _evict_all(self) -> None:
+    def evict_all(self) -> None:
         for pod in self._draw.sample(self._pods, SERVERS):
             self._evict(pod)
 
@@ -122,7 +120,7 @@ class Storage:
         self._release.wait(allowed, f"the budget allows the eviction of {name}")
         self._release.say(f"evicted {name}")
 
-    def _lose_volumes(self) -> None:
+    def lose_volumes(self) -> None:
         for pod in self._draw.sample(self._pods, self._draw.randint(2, SERVERS)):
             self._lose_volume(pod)
 
@@ -132,7 +130,7 @@ class Storage:
         self._evict(pod)
         self._release.say(f"{pod} has lost its volume")
 
-    def _outage(self) -> None:
+    def outage(self) -> None:
         is_crash = self._draw.random() < 0.5
         self._release.await_ready()
         self._release.say("all pods crash" if is_crash else "all pods stop")
@@ -140,7 +138,7 @@ class Storage:
         # Until the kubelet reports the outage, the budget would allow anything.
         self._release.wait(lambda: not any(map(kube.is_ready, self._release.pods())), "the outage is noticed")
 
-    def _outage_without_first_volume(self) -> None:
+    def outage_without_first_volume(self) -> None:
         self._release.await_ready()
         self._release.say("all pods stop, and the first returns alone with an empty volume")
         self._scale(0)
@@ -170,12 +168,22 @@ class Storage:
         kube.call("PATCH", path, {"spec": {"replicas": replicas}})
 
 
+EVENTS = {
+    "upgrade": Storage.upgrade,
+    "evictions": Storage.evict_all,
+    "lost-volumes": Storage.lose_volumes,
+    "outage": Storage.outage,
+    "first-volume": Storage.outage_without_first_volume,
+}
+
+
 def run(name: str, seed: int, events: Callable[[Storage], None]) -> None:
     endpoints = [f"https://{name}-{n}.{name}-nodes.default.svc:7070" for n in range(SERVERS)]
     with Release(name, SERVERS, VALUES) as release, Writer(endpoints, seed) as writer:
         release.await_ready()
         writer.await_appends(30)
-        events(Storage(release, writer, seed))
+        storage = Storage(release, writer, seed)
+        events(storage)
         release.await_ready()
         writer.stop_and_check()
         for pod in (f"{name}-{n}" for n in range(SERVERS)):
@@ -184,3 +192,4 @@ def run(name: str, seed: int, events: Callable[[Storage], None]) -> None:
                 "the cluster becomes healthy without an admin",
             )
         release.say(f"all {writer.appends} acknowledged appends are intact, and {len(writer.failures)} attempts failed")
+        require(not storage.failures_in_rollouts, "no append fails during a rollout", storage.failures_in_rollouts[:10])

@@ -10,11 +10,13 @@
 //! [`peer_health`] -> [`sessions`] -> [`spill`] (prefixes that a full node gives to others) -> [`pool`] (the node for new blocks) ->
 //! [`membership`] (which nodes belong to the cluster, and which of them vote) ->
 //! [`identity`] (where a node is, and which process it is).
+//! [`founding`] decides whether a node may begin a cluster.
 //!
 //! Advertisements are hints. They can be late or wrong: the answer of the other node decides. This crate does no I/O, starts no
 //! thread and reads no clock. `kvkeep-node` has the connections.
 
 pub mod advertisements;
+pub mod founding;
 pub mod identity;
 pub mod membership;
 pub mod peer_health;

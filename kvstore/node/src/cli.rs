@@ -298,7 +298,7 @@ async fn serve(config: Config, folder_lock: &mut Option<Arc<File>>) -> anyhow::R
     data_folder::prepare(&config.data_dir)?;
     data_folder::warning(&config.data_dir).inspect(|warning| tracing::warn!("{warning}"));
     if let (Some(cluster), [_, ..]) = (&cluster, &*config.cluster.join) {
-        join(cluster, &config.data_dir, &config.cluster.join).await?;
+        join(cluster, &config).await?;
     }
     if let (Some(cluster), Some(seed)) = (&cluster, &config.cluster.rejoin) {
         recover::rejoin(cluster, &config.data_dir, seed).await?;
@@ -351,9 +351,11 @@ async fn serve(config: Config, folder_lock: &mut Option<Arc<File>>) -> anyhow::R
     served
 }
 
-/// Joins the cluster of one of the nodes at `seeds`, or begins it. Does nothing if this node is a member of a cluster already.
-async fn join(cluster: &Arc<Cluster>, data_dir: &std::path::Path, seeds: &[String]) -> anyhow::Result<()> {
-    let folder = data_dir.to_path_buf();
+/// Joins the cluster of one of the nodes of `--join`, or begins it. Does nothing if this node is a member of a cluster already.
+async fn join(cluster: &Arc<Cluster>, config: &Config) -> anyhow::Result<()> {
+    let data_dir = &config.data_dir;
+    let seeds = &config.cluster.join;
+    let folder = data_dir.clone();
     match tokio::task::spawn_blocking(move || recover::membership(&folder)).await?? {
         Some((MemberId::FIRST, false)) if !cluster.is_first_of(seeds) => anyhow::bail!(
             "the data folder {} belongs to a node that has its own cluster: a node can only join with an empty folder. Name \
@@ -362,7 +364,7 @@ async fn join(cluster: &Arc<Cluster>, data_dir: &std::path::Path, seeds: &[Strin
         ),
         Some((member, _)) => tracing::info!(node = %member, "this node is a member of the cluster already"),
         None => {
-            cluster.join(data_dir, seeds).await.context("cannot join the cluster")?;
+            cluster.join(data_dir, seeds, config.cluster.begin).await.context("cannot join the cluster")?;
         }
     }
     Ok(())

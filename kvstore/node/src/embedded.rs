@@ -32,7 +32,7 @@ impl EmbeddedNode {
         let starting = server::bind(&config, None, Arc::clone(&instances), cluster.clone(), stop.clone()).await?;
         data_folder::prepare(&config.data_dir)?;
         if let Some(cluster) = cluster.as_ref().filter(|_| !config.cluster.join.is_empty()) {
-            cluster.join(&config.data_dir, &config.cluster.join).await?;
+            cluster.join(&config.data_dir, &config.cluster.join, config.cluster.begin).await?;
         }
         let (node, background) =
             tokio::task::spawn_blocking(move || Node::open_member(config, instances, cluster)).await??;

@@ -135,11 +135,16 @@ pub(super) struct Flags {
     #[arg(long, env = "KVKEEP_NODE_OTHER_SECRET", global = true, value_name = "FILE", help_heading = CLUSTER)]
     node_other_secret: Option<PathBuf>,
     /// Join the cluster of the node at this HOST:PORT, which is its --nodes-listen. Several are separated by commas. If this
-    /// node is the first of them and none of the others has a cluster, it begins one. The flag has no effect once the node has
-    /// joined, so it can stay on the command line.
+    /// node is the first of them, it begins a cluster once a majority of them has answered that it has none. A member uses the list only
+    /// to find nodes that have moved, so keep it on the command line.
     #[arg(long, env = "KVKEEP_JOIN", global = true, value_delimiter = ',')]
     #[arg(value_name = "HOST:PORT", value_parser = FlagValue(host_and_port), help_heading = CLUSTER)]
     join: Vec<String>,
+    /// Let the first node of --join begin a cluster although the others do not answer. Remove the flag afterwards, or this node can
+    /// begin a second cluster when it loses its data folder.
+    #[arg(long, env = "KVKEEP_BEGIN_CLUSTER", global = true)]
+    #[arg(value_parser = FlagValue(values::boolean), help_heading = CLUSTER)]
+    begin_cluster: bool,
     /// Name of this node in replies, logs and metrics [default: node-0].
     #[arg(long, env = "KVKEEP_NODE_NAME", global = true, value_name = "NAME", help_heading = CLUSTER)]
     node_name: Option<String>,
@@ -231,6 +236,7 @@ impl Flags {
         c.cluster.address = self.node_address.or(c.cluster.address);
         c.cluster.zone = self.node_zone.or(c.cluster.zone);
         c.cluster.join = self.join;
+        c.cluster.begin = self.begin_cluster;
         c.cluster.rejoin = self.rejoin;
         c.auth.tokens_file = self.tokens_file.or(c.auth.tokens_file);
         c.auth.require_call_tokens |= self.require_call_tokens;

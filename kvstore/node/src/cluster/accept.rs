@@ -48,6 +48,9 @@ impl Cluster {
         let is_unidentified =
             self.member().0 == 0 || self.member() == MemberId::FIRST && self.identity.cluster_id() == 0;
         self.identity.check(hello)?;
+        if let Some(Purpose::Inquiry(_)) = hello.purpose {
+            return Ok(v1::NodeHelloReply { no_cluster: *self.no_cluster.lock(), ..reply });
+        }
         match &hello.purpose {
             Some(Purpose::Join(Join { join_number, name, first_cluster_id: 0, .. })) => {
                 membership.ok_or_else(starting)?.admit(*join_number, name, &hello.address).await

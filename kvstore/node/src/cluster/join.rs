@@ -9,35 +9,41 @@
 //! After a crash at any point, the same command continues: the same number always gets the same id. Each leader compares the
 //! catalogue with the members of its group, and makes one change at a time.
 
+use std::collections::HashSet;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use kvkeep_core::{Error, ErrorKind, MemberId, Result};
+use kvkeep_proto::v1::NoCluster;
 use kvkeep_proto::v1::node_hello::{Join, Purpose};
 
 use super::Cluster;
+use super::founding::Founder;
 use super::identity::{DIAL_TIMEOUT, join_number};
 
 /// Time between two attempts to join.
 const RETRY_EVERY: Duration = Duration::from_millis(500);
 /// Every so many failed attempts to join, the log has a line.
 const LOG_ATTEMPTS: usize = 10;
-/// Time in which the first node of a cluster looks for the others. If it has lost its disk, they have the cluster already.
-const BEGIN_AFTER: Duration = Duration::from_secs(5);
 
 impl Cluster {
     /// Asks the nodes at `seeds` to add this one to their cluster, until one of them does. If this node is the first of them, it
-    /// begins a cluster when none of the others has one.
+    /// begins a cluster once a majority of them has answered that it has none. `is_forced` waives that majority.
     ///
     /// # Errors
     /// The error with which the cluster refuses this node; `Io` if the join number cannot be stored; `Unavailable` if this node
     /// stops.
-    pub(crate) async fn join(self: &Arc<Self>, data_dir: &Path, seeds: &[String]) -> Result<()> {
+    pub(crate) async fn join(self: &Arc<Self>, data_dir: &Path, seeds: &[String], is_forced: bool) -> Result<()> {
         let join = Join { join_number: join_number(data_dir)?, name: self.identity.name.clone(), ..Join::default() };
-        let others: Vec<_> = seeds.iter().map(String::as_str).filter(|seed| *seed != self.identity.address).collect();
-        self.ask_to_join(&others, join, self.is_first_of(seeds).then_some(BEGIN_AFTER)).await
+        let mut named = HashSet::from([self.identity.address.as_str()]);
+        let others: Vec<_> = seeds.iter().map(String::as_str).filter(|seed| named.insert(*seed)).collect();
+        let is_first = self.is_first_of(seeds);
+        *self.no_cluster.lock() = Some(NoCluster { start: self.identity.start, is_first });
+        let joined = self.ask_to_join(&others, join, is_first.then(|| Founder::new(self, &others, is_forced))).await;
+        *self.no_cluster.lock() = None;
+        joined
     }
 
     /// As [`Self::join`], for a node that keeps its number and its blocks, because the cluster was recovered without it.
@@ -63,9 +69,13 @@ impl Cluster {
         seeds.first() == Some(&self.identity.address)
     }
 
-    /// Asks the nodes one after the other. `begin_after`: the time after which this node begins a cluster.
-    async fn ask_to_join(self: &Arc<Self>, seeds: &[&str], purpose: Join, begin_after: Option<Duration>) -> Result<()> {
-        let began = Instant::now();
+    /// Asks the nodes one after the other. With a `founder`, this also ends when this node may begin a cluster.
+    async fn ask_to_join(
+        self: &Arc<Self>,
+        seeds: &[&str],
+        purpose: Join,
+        mut founder: Option<Founder<'_>>,
+    ) -> Result<()> {
         for (attempt, seed) in seeds.iter().cycle().enumerate() {
             let joining = self.identity.dial(seed, MemberId(0), Purpose::Join(purpose.clone()), DIAL_TIMEOUT);
             match joining.await {
@@ -81,8 +91,9 @@ impl Cluster {
                 }
                 Err(_) => {}
             }
-            let has_asked_all = attempt + 1 >= seeds.len();
-            if has_asked_all && begin_after.is_some_and(|limit| began.elapsed() >= limit) {
+            if let Some(founder) = &mut founder
+                && founder.may_begin().await
+            {
                 break;
             }
             if self.stop.run_until_cancelled(tokio::time::sleep(RETRY_EVERY)).await.is_none() {
@@ -90,7 +101,7 @@ impl Cluster {
                 return Err(Error::new(ErrorKind::Unavailable, message));
             }
         }
-        tracing::info!("no other node of --join has a cluster, so this node begins one");
+        tracing::info!("no other node of --join has reported a cluster, so this node begins one");
         Ok(())
     }
 

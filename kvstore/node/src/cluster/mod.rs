@@ -12,7 +12,7 @@
 //! ```
 //! Each arrow is a separate connection, so that a large transfer does not delay heartbeats. [`Cluster`] has these connections,
 //! and exists before the node is open: `identity` (who this node is, and the first message of a connection) -> `accept` -> `control` ->
-//! `calls` -> `snapshot` -> `join` -> `replicas` -> `overview`. [`ClusterMember`] adds the parts that need the blocks and the catalogue:
+//! `calls` -> `snapshot` -> `join` (with `founding`) -> `replicas` -> `overview`. [`ClusterMember`] adds the parts that need the blocks and the catalogue:
 //! `membership` (the members of the raft groups, with `raft_members`), `advertise`, `remote` (with `leases`, `held_lease`, `rdma_links`, `search` and `transfer`),
 //! `prefix_moves` (which node keeps a prefix that two have), `spill` (with `cold_prefixes`), and `pooling` (with `placer`, `shared_policy` and
 //! `client_memory`).
@@ -27,6 +27,7 @@ mod calls;
 mod client_memory;
 pub(crate) mod cold_prefixes;
 mod control;
+mod founding;
 mod held_lease;
 mod identity;
 mod join;
@@ -126,6 +127,8 @@ pub(crate) struct Cluster {
 
     /// The last node of another cluster that has taken this one for a member of its own: the time, and its address.
     former_peer: Mutex<Option<(Instant, String)>>,
+    /// The answer to inquiries while this node waits for a cluster with an empty data folder.
+    no_cluster: Mutex<Option<kvkeep_proto::v1::NoCluster>>,
 }
 
 /// Another node of the cluster.
@@ -207,6 +210,7 @@ impl Cluster {
             closed: CancellationToken::new(),
             addresses: Notify::new(),
             former_peer: Mutex::default(),
+            no_cluster: Mutex::default(),
         })))
     }
 

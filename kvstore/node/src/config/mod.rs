@@ -212,6 +212,9 @@ pub struct ClusterSection {
     /// node has joined.
     #[serde(skip)]
     pub join: Vec<String>,
+    /// Whether the first node of `join` begins a cluster without the answers of a majority. A flag, as `join`.
+    #[serde(skip)]
+    pub begin: bool,
     /// A node of the recovered cluster to which this one returns. A flag, as `join`.
     #[serde(skip)]
     pub rejoin: Option<String>,
@@ -287,6 +290,7 @@ impl Default for ClusterSection {
             spill_bytes_per_s: None,
             codec: Lossless::Raw,
             join: Vec::new(),
+            begin: false,
             rejoin: None,
         }
     }

@@ -67,8 +67,12 @@ async fn the_first_of_equal_nodes_begins_the_cluster_but_not_again_after_it_has_
     let seeds: Vec<_> = nodes.iter().map(|node| argument(node, "--nodes-listen")).collect();
     for node in &mut nodes {
         node.options_mut().arguments.extend(["--join".to_owned(), seeds.join(",")]);
-        node.restart();
     }
+    std::thread::scope(|scope| {
+        for node in &mut nodes {
+            scope.spawn(|| node.restart());
+        }
+    });
     cluster.nodes = nodes;
     cluster.wait_for_voters(&[1, 2, 3]).await;
     cluster.nodes[0].terminate().await;

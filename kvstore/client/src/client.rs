@@ -107,6 +107,11 @@ impl Client {
         self.hello().server_epoch
     }
 
+    /// Returns the id of the server's cluster from its last hello, or `None` if it has none. A recovered cluster keeps its id.
+    pub fn cluster_id(&self) -> Option<u64> {
+        Some(self.shared.hello().cluster_id).filter(|id| *id != 0)
+    }
+
     /// Returns the configuration of this client.
     pub fn config(&self) -> &ClientConfig {
         &self.shared.config

@@ -21,7 +21,8 @@
 //! 2. [`client`]: the async API. [`namespace`], [`lookup`], [`get`] and [`put`] have the calls on blocks,
 //!    [`sessions`], [`events`] and [`admin`] the others. `transfer` moves the bytes, with one route for each kind of memory.
 //! 3. `stripes`: one transfer on several TCP connections. `transport`: hello, deadline and retries (limited by [`budget`]) of every call.
-//! 4. [`block_protocol`]: connections of the block protocol. [`connection`]: one gRPC connection.
+//! 4. [`clusters`]: whether the servers of an endpoint belong together.
+//!    [`block_protocol`]: connections of the block protocol. [`connection`]: one gRPC connection.
 //! 5. `endpoint`: the address of a server. [`embedded`]: private servers that are started on demand.
 //!
 //! `kvkeep_wire` has the frames and conversions, which the server uses too.
@@ -40,6 +41,7 @@ pub mod block_protocol;
 pub mod budget;
 pub mod call;
 pub mod client;
+pub mod clusters;
 pub mod config;
 pub mod connection;
 mod deprecated;

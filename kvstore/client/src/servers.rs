@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
+use crate::clusters::ClusterWatch;
 use crate::config::ClientConfig;
 use crate::connection::{Greeting, GrpcConnection};
 use crate::endpoint::Target;
@@ -44,8 +45,9 @@ pub(crate) struct Servers {
     all: Vec<Server>,
     choice: watch::Sender<ServerChoice>,
     ping_now: Arc<Notify>,
-    /// The index of the server that was used last, and the id of its cluster.
-    cluster: Mutex<Option<(usize, u64)>>,
+    /// The id of the cluster whose nodes can be chosen, or 0 if the chosen server has none. `None`: it has not answered yet.
+    cluster: Mutex<Option<u64>>,
+    pub(crate) clusters: ClusterWatch,
 }
 
 impl Servers {
@@ -55,8 +57,15 @@ impl Servers {
             let connections = (0..config.connections).map(|_| GrpcConnection::lazy(config, &target));
             Ok(Server { connections: connections.collect::<Result<_>>()?, target })
         };
-        let all = config.targets()?.into_iter().map(server).collect::<Result<_>>()?;
-        Ok(Self { all, choice: watch::Sender::default(), ping_now: Arc::default(), cluster: Mutex::default() })
+        let all: Vec<_> = config.targets()?.into_iter().map(server).collect::<Result<_>>()?;
+        let clusters = ClusterWatch::new(all.len());
+        Ok(Self {
+            all,
+            choice: watch::Sender::default(),
+            ping_now: Arc::default(),
+            cluster: Mutex::default(),
+            clusters,
+        })
     }
 
     pub(crate) fn choice(&self) -> ServerChoice {
@@ -95,7 +104,8 @@ impl Servers {
 
     /// Notes the answer of the chosen server to a hello.
     pub(crate) fn greeted_by(&self, hello: &Greeting) {
-        self.cluster.lock().get_or_insert((self.choice().index, hello.cluster_id));
+        self.cluster.lock().get_or_insert(hello.cluster_id);
+        self.clusters.uses(&self.current().target, hello);
     }
 
     /// Returns whether a server answers and can replace the chosen one. The handles of namespaces are only valid in one cluster.
@@ -105,12 +115,16 @@ impl Servers {
             // The caller should get the refusal of the chosen server.
             Err(error) => return index == self.choice().index && !error.is_unreachable(),
         };
+        self.clusters.saw(index, &hello);
         let mut cluster = self.cluster.lock();
-        if index == self.choice().index {
-            *cluster = Some((index, hello.cluster_id));
+        if index != self.choice().index {
+            return hello.cluster_id != 0 && cluster.is_none_or(|id| id == hello.cluster_id);
         }
-        let is_member = hello.cluster_id != 0;
-        cluster.map_or(is_member, |(known, id)| known == index || is_member && id == hello.cluster_id)
+        // A single server can become the first node of a cluster.
+        if cluster.is_none_or(|id| id == 0) {
+            *cluster = Some(hello.cluster_id);
+        }
+        *cluster == Some(hello.cluster_id)
     }
 
     /// Returns the first server in the list that answers. The chosen one gets another chance, in case this process has stalled.
@@ -154,6 +168,10 @@ impl Servers {
             true => answers_since.iter().position(|since| since.is_some_and(|since| since.elapsed() >= RETURN_AFTER)),
             false => self.find_first(config, within).await,
         };
+        if let Some(id) = self.clusters.cluster_of(current).filter(|_| !answers[current] && next.is_none()) {
+            // If the chosen server has changed its cluster and no node of the former one answers, the cluster was reinstalled.
+            *self.cluster.lock() = Some(id);
+        }
         if let Some(index) = next.filter(|next| *next != current) {
             let from = &self.all[current].target;
             let to = &self.all[index].target;

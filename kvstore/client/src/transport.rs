@@ -39,6 +39,10 @@ const MAX_HELLOS_PER_CALL: u32 = 3;
 const MAX_RENEWALS_PER_CALL: u32 = 256;
 /// Time between two rounds of pings, if the endpoint lists several servers.
 const PING_EVERY: Duration = Duration::from_millis(200);
+/// Time beyond the liveness timeout in which a client finds another server of its endpoint.
+const FAILOVER_TIME: Duration = Duration::from_secs(1);
+/// Pause between the attempts of a put during that time.
+const FAILOVER_POLL: Duration = Duration::from_millis(10);
 
 /// Counters of a client since its creation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
@@ -97,6 +101,10 @@ pub(crate) struct Tries<'a> {
     /// The time for all attempts together.
     pub(crate) time_limit: Duration,
     deadline: Instant,
+    /// The server for which the current attempt was meant.
+    choice: ServerChoice,
+    /// When the call began to wait for a failover.
+    lost_at: Option<Instant>,
     made: u32,
     hellos: u32,
     renewals: u32,
@@ -140,6 +148,7 @@ impl ClientInner {
     /// Starts to choose among the servers of the endpoint, until the client is dropped.
     pub(crate) fn watch_servers(self: &Arc<Self>) {
         let (Some(ping_requests), client) = (self.servers.ping_requests(), Arc::downgrade(self)) else { return };
+        tokio::spawn(self.servers.clusters.keep_surveying(self.config.clone()));
         tokio::spawn(async move {
             let mut answers_since = Vec::new();
             while let Some(client) = client.upgrade() {
@@ -180,6 +189,8 @@ impl ClientInner {
             shared: self,
             time_limit,
             deadline: Instant::now() + time_limit,
+            choice: self.servers.choice(),
+            lost_at: None,
             made: 1,
             hellos: 0,
             renewals: 0,
@@ -303,6 +314,30 @@ impl<'a> Tries<'a> {
             Duration::ZERO => Err(Error::late(method)),
             left => Ok(left),
         }
+    }
+
+    /// Returns whether the client has turned to another server since the call began, or since it last asked.
+    pub(crate) fn has_moved(&mut self) -> bool {
+        let before = std::mem::replace(&mut self.choice, self.shared.servers.choice());
+        before.index != self.choice.index
+    }
+
+    /// Pauses and returns `true` if an attempt has failed for want of a server, and the client may be about to choose another one. If
+    /// none has answered for a while, calls fail at once again.
+    pub(crate) async fn awaits_failover(&mut self, error: &Error) -> bool {
+        let is_lost = error.kind() == ErrorKind::Unreachable
+            && !error.is_timeout()
+            && (error.is_retryable() || error.is_breaker_open());
+        if !is_lost || self.shared.servers.ping_requests().is_none() {
+            return false;
+        }
+        let now = Instant::now();
+        let waited = self.shared.pool.breaker.open_for(now).max(now - *self.lost_at.get_or_insert(now));
+        if waited > FAILOVER_TIME + self.shared.config.liveness_timeout || now + FAILOVER_POLL >= self.deadline {
+            return false;
+        }
+        tokio::time::sleep(FAILOVER_POLL).await;
+        true
     }
 
     /// Waits until the next attempt may start, or returns the error if there is none.

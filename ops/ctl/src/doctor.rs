@@ -106,6 +106,7 @@ async fn check_server(connection: &Connection, wait: Duration, out: Output) -> (
     let hello = server.client.hello();
     let found = format!("{}: node {}, tenant {}", server.client.config().endpoint, hello.node, hello.tenant);
     let mut checks = vec![Check::new(NAME, Severity::Ok, found, ""), judge_version("server", &hello.server)];
+    checks.extend(crate::one_cluster::check(&server).await);
     match Client::connect(server.client.config().clone()).await {
         Ok(engine) => {
             if let Some(route) = engine.route() {

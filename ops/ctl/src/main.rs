@@ -2,7 +2,8 @@
 //! (`overview`, `delegates`).
 //!
 //! `args` and `common_args` define the command line, and `units` reads its sizes and durations.
-//! `server` connects to the server, and `discovery` finds it if the command line names none.
+//! `server` connects to the server, and `discovery` finds it if the command line names none. `one_cluster` compares the
+//! servers of a list.
 //! The commands are in `status`, `node`, `cluster`, `members`, `namespaces`, `tenants`, `codecs`, `archive`, `backup`,
 //! `encryption`, `blocks` and `sessions`; `demo`, `doctor` (with
 //! `checks`) and `tokens` need no running server. `live` has the live views `top` and `console`. `show` converts messages of the server to
@@ -16,6 +17,7 @@ mod args;
 mod backup;
 mod blocks;
 mod checks;
+mod clock;
 mod cluster;
 mod codecs;
 mod common_args;
@@ -32,6 +34,7 @@ mod live;
 mod members;
 mod namespaces;
 mod node;
+mod one_cluster;
 mod output;
 mod overview;
 mod plain_blocks;
@@ -87,6 +90,10 @@ async fn run(args: &Args, out: Output) -> Outcome {
         _ => {}
     }
     let server = &Server::connect(&args.connection, out).await?;
+    if matches!(args.command, Command::Backup(_)) {
+        one_cluster::require(server).await?;
+    }
+    one_cluster::warn(server).await;
     match &args.command {
         Command::Demo(_) | Command::Doctor(_) | Command::Token(_) | Command::Help(_) => Ok(()), // handled above
         Command::Status => status::run(server).await,
@@ -116,7 +123,9 @@ async fn run(args: &Args, out: Output) -> Outcome {
         Command::Encryption(command) => encryption::run(server, command).await,
         Command::Tenant(TenantCommand::List) => tenants::list(server).await,
         Command::Tenant(TenantCommand::Show { name }) => tenants::show(server, name).await,
-        Command::Tenant(TenantCommand::Remove { name, consent }) => tenants::remove(server, name, *consent).await,
+        Command::Tenant(TenantCommand::Remove { name, consent, force }) => {
+            tenants::remove(server, name, *consent, *force).await
+        }
         Command::Tenant(TenantCommand::SetQuota { name, dram, nvme }) => {
             tenants::set_quota(server, name, *dram, *nvme).await
         }

@@ -11,9 +11,9 @@ use kvkeep_core::reserved_names::{PRIVATE_PREFIX, SYSTEM_PREFIX};
 use kvkeep_core::{ErrorKind as CoreKind, Handle};
 
 use crate::common_args::Connection;
-use crate::discovery;
 use crate::failure::{Failure, Outcome};
 use crate::output::{Output, own_name};
+use crate::{discovery, one_cluster};
 
 /// Time without a sign of life after which a server counts as unreachable.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -25,6 +25,8 @@ pub const LONG_CALL: Duration = Duration::from_secs(120);
 #[derive(Clone)]
 pub struct Server {
     pub client: Client,
+    /// The cluster that answered first. `None`: the server has none.
+    pub cluster_id: Option<u64>,
     pub call: Call,
     pub out: Output,
 }
@@ -50,7 +52,7 @@ impl Server {
             },
         };
         match Client::connect_control(config(connection, &endpoint)).await {
-            Ok(client) => Ok(Self { client, call: Call::default(), out }),
+            Ok(client) => Ok(Self { cluster_id: client.cluster_id(), client, call: Call::default(), out }),
             Err(e) => {
                 let mut failure = Failure::from(e).explain_connection(&endpoint).await;
                 let commands = discovery::socket_commands();
@@ -69,7 +71,9 @@ impl Server {
             return Ok(self.client.clone());
         }
         let (tenant, instance) = (Some(tenant.to_owned()), ClientConfig::default().instance);
-        Ok(Client::connect_control(ClientConfig { tenant, instance, ..self.client.config().clone() }).await?)
+        let client = Client::connect_control(ClientConfig { tenant, instance, ..self.client.config().clone() }).await?;
+        one_cluster::require_same(self, &client)?;
+        Ok(client)
     }
 
     /// Returns whether the server has a feature, such as `archive`.

@@ -16,6 +16,7 @@ use super::listing::{self, attach, unless_gone};
 use super::report::{BackupProgress, BackupReport};
 use super::{CreateBackup, workers};
 use crate::failure::{Failure, Outcome};
+use crate::one_cluster;
 use crate::output::own_name;
 use crate::server::Server;
 
@@ -42,7 +43,8 @@ pub async fn run(server: &Server, args: &CreateBackup) -> Outcome {
         return Err(Failure::usage("this cluster encrypts its data, so its backup must be encrypted too")
             .advise("add --key-file FILE, with the cluster's master key or another one"));
     }
-    let folder = BackupFolder::begin(&args.dir, masters, all().map(|info| info.namespace_id).collect())?;
+    let folder =
+        BackupFolder::begin(&args.dir, masters, server.cluster_id, all().map(|info| info.namespace_id).collect())?;
     if !server.has("backup") && !server.out.json {
         let warning = "this server is too old to list the notes of a namespace, so only `owner` is saved (docs/operation/backup.md)";
         let _ = writeln!(std::io::stderr(), "{}: warning: {warning}", own_name());
@@ -67,6 +69,8 @@ pub async fn run(server: &Server, args: &CreateBackup) -> Outcome {
     }
     drop(writer);
     if !report.has_failed() {
+        // In another cluster, the sessions would seem to have been deleted.
+        one_cluster::require_unchanged(server).await?;
         folder.finish(&index)?;
     }
     let advice = "the backup is unfinished: remove the cause, and repeat the command. If `kvkeep fsck` shows that data is lost for \
@@ -135,6 +139,7 @@ impl BackupWriter<'_> {
                 entries.push(entry);
             }
         }
+        one_cluster::require_same(server, &client)?;
         Ok(entries)
     }
 

@@ -32,7 +32,8 @@ const PARTIAL_PREFIX: &str = ".partial-";
 #[derive(Serialize, Deserialize)]
 struct BackupOrigin {
     encrypted: bool,
-    /// They tell clusters apart, and also single servers, which have no id.
+    cluster_id: Option<u64>,
+    /// They tell single servers apart, which have no id.
     namespace_ids: BTreeSet<u32>,
 }
 
@@ -44,7 +45,12 @@ pub struct BackupFolder {
 
 impl BackupFolder {
     /// Begins a backup of the cluster with these namespaces, or continues one.
-    pub fn begin(path: &Path, masters: Option<MasterKeys>, namespace_ids: BTreeSet<u32>) -> Outcome<Self> {
+    pub fn begin(
+        path: &Path,
+        masters: Option<MasterKeys>,
+        cluster_id: Option<u64>,
+        namespace_ids: BTreeSet<u32>,
+    ) -> Outcome<Self> {
         DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(at(path))?;
         check_usable(path)?;
         let marker = path.join(UNFINISHED);
@@ -56,7 +62,7 @@ impl BackupFolder {
         })?;
         // The former holder of the lock may have finished in between.
         check_usable(path)?;
-        let origin = BackupOrigin { encrypted: masters.is_some(), namespace_ids };
+        let origin = BackupOrigin { encrypted: masters.is_some(), cluster_id, namespace_ids };
         let sessions = path.join(SESSIONS);
         if sessions.exists() {
             check_origin(path, &lock, &origin)?;
@@ -168,6 +174,9 @@ fn check_usable(path: &Path) -> Outcome {
 fn check_origin(path: &Path, marker: &File, now: &BackupOrigin) -> Outcome {
     let before: BackupOrigin =
         serde_json::from_reader(io::BufReader::new(marker)).map_err(|_| refusal(path, "is not empty"))?;
+    if before.cluster_id.zip(now.cluster_id).is_some_and(|(before, now)| before != now) {
+        return Err(refusal(path, "holds an unfinished backup of another cluster"));
+    }
     if !before.namespace_ids.is_empty() && before.namespace_ids.is_disjoint(&now.namespace_ids) {
         return Err(refusal(path, "holds an unfinished backup of another cluster, or of namespaces that are all gone"));
     }

@@ -13,6 +13,7 @@ use super::report::{BackupProgress, BackupReport, CopiedSession};
 use super::target::{self, find, has_properties, is_occupied, other_namespace};
 use super::{RestoreBackup, workers};
 use crate::failure::{Failure, Outcome};
+use crate::one_cluster;
 use crate::server::Server;
 use crate::sessions::bar::Bar;
 use crate::sessions::file::import::{Import, verified_content};
@@ -41,6 +42,9 @@ pub async fn run(server: &Server, args: &RestoreBackup) -> Outcome {
         restore_quotas(server, tenant, &known(tenant).cloned().unwrap_or_default()).await?;
     }
     drop(progress);
+    if !report.has_failed() {
+        one_cluster::require_unchanged(server).await?;
+    }
     let advice = "the others are restored, and the failed ones are absent or incomplete: remove the cause, and repeat the command";
     report.print(server.out, "backup_restore", &index, advice)
 }

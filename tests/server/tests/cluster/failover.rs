@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use kvkeep_client::sessions::OpenSession;
-use kvkeep_client::{Call, Client, ErrorKind};
+use kvkeep_client::{Call, Client, ClientConfig, ErrorKind};
 use kvkeep_core::Durability;
 use kvkeep_tests::blocks::{namespace, store};
 use kvkeep_tests::cluster::Cluster;
@@ -70,6 +70,34 @@ async fn a_client_never_changes_to_another_cluster_or_to_a_single_server() {
     let list = [&*endpoints[0], &single.endpoint(), &endpoints[1]].join(",");
     let late = foreign.nodes[0].client_with(|config| config.endpoint = list).await;
     assert_eq!(late.server_epoch(), foreign.nodes[0].client().await.server_epoch());
+}
+
+/// The runtime has one thread, so the client does not notice that its node is away.
+#[tokio::test]
+async fn a_client_stays_with_its_cluster_when_its_node_begins_another_one_and_follows_a_reinstallation() {
+    let mut cluster = Cluster::start(2, Options::default());
+    let endpoint = format!("{},{}", cluster.nodes[0].endpoint(), cluster.nodes[1].endpoint());
+    // The second node must know the tenant before it loses its majority.
+    cluster.nodes[1].client().await;
+    let patient = |config: &mut ClientConfig| {
+        config.endpoint = endpoint;
+        config.connect_timeout = stretched(Duration::from_secs(30));
+    };
+    let client = cluster.nodes[0].client_with(patient).await;
+    wait_for_node(&client, "node-1").await;
+    let original = client.cluster_id();
+    let reinstall = |node: &mut Node| {
+        node.kill();
+        std::fs::remove_dir_all(node.data_dir()).unwrap();
+        node.restart();
+    };
+    reinstall(&mut cluster.nodes[0]);
+    wait_for_node(&client, "node-2").await;
+    assert_eq!(client.cluster_id(), original);
+
+    reinstall(&mut cluster.nodes[1]);
+    wait_for_node(&client, "node-1").await;
+    assert_ne!(client.cluster_id(), original);
 }
 
 #[tokio::test]

@@ -89,6 +89,20 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} reaches only {{ $value }} other nodes"
           description: "`kvkeep cluster status` says which node does not answer, and what to do."
+      - alert: KvkeepClockWrong
+        expr: kvkeep_clock_error_seconds > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: The clock of {{ $labels.instance }} differs from that of the voters by {{ $value | humanizeDuration }}
+          description: Check the time service of its host. If a majority has a wrong time, sessions expire by it.
+      - alert: KvkeepExpiryPostponed
+        expr: kvkeep_expiry_postponed_seconds > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: The clock of {{ $labels.instance }} has jumped, and sessions will expire by it in {{ $value | humanizeDuration }}
+          description: Correct the clock if it is wrong. If the server was only off for long, run `kvkeep node confirm-clock`.
       - alert: KvkeepSessionsShortOfCopies
         expr: sum(kvkeep_sessions_short_of_copies) > 0
         for: 30m

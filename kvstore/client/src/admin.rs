@@ -63,9 +63,11 @@ impl Admin {
         self.client.shared.unary(call, request).await.map(|_| ())
     }
 
-    /// Removes a tenant with its quotas. Fails with `Conflict` if it has a namespace or a token.
-    pub async fn remove_tenant(&self, tenant: &str, call: &Call) -> Result<()> {
-        self.client.shared.unary(call, |_| v1::RemoveTenantRequest { tenant: tenant.to_owned() }).await.map(drop)
+    /// Removes a tenant with all its data, and returns the number of its namespaces. Fails with `Conflict` if it has a token, or
+    /// without `force` a namespace. After any other failure, the call can be repeated.
+    pub async fn remove_tenant(&self, tenant: &str, force: bool, call: &Call) -> Result<u64> {
+        let request = |ctx| v1::RemoveTenantRequest { tenant: tenant.to_owned(), force, wait_ms: wait_ms(&ctx) };
+        Ok(self.client.shared.unary(call, request).await?.namespaces)
     }
 
     /// Returns at most `limit` leases, and their total number.
@@ -241,6 +243,12 @@ impl Admin {
     /// Removes a node from the cluster, whatever that costs. [`Self::node`] returns the cost.
     pub async fn force_remove_node(&self, node: u64, call: &Call) -> Result<()> {
         self.client.shared.unary(call, |_| v1::RemoveNodeRequest { node, force: true }).await.map(drop)
+    }
+
+    /// Tells the server that `unix_ms` is the right time, so that it stops postponing expiry after a jump of its clock. `None` only
+    /// returns what that would mean.
+    pub async fn confirm_clock(&self, unix_ms: Option<u64>, call: &Call) -> Result<v1::ConfirmClockReply> {
+        self.client.shared.unary(call, |_| v1::ConfirmClockRequest { unix_ms }).await
     }
 
     /// Lets a removed node return with its data folder.

@@ -212,7 +212,8 @@ pub enum CatalogueCommand {
     },
     /// Sets the quota of a tenant, or removes it.
     SetQuota(TenantQuota),
-    /// Removes a tenant that has no namespace, with its quota. Its name can be used again, its number cannot.
+    /// Removes a tenant with its quota and the server's own namespaces, after those of its clients. Its name can be used again, its
+    /// number cannot.
     RemoveTenant {
         /// Its number.
         tenant: TenantId,
@@ -223,7 +224,7 @@ impl CatalogueCommand {
     /// Version of the list of commands that this program can apply. 1: with `SetQuota`. 2: with short digests and
     /// `near_row_values`. 3: with `SessionCommand::Replace`. 4: with idle sessions. 5: with an owner of the archive, its marks and
     /// its objects of version 2. 6: with `RemoveSpareMember`, `RestoreMember` and `ReplaceMember`. 7: with implicit sessions. 8: with
-    /// edits, conditions and `RemoveTenant`. A node that receives an unknown command stops to apply commands. So a new command is
+    /// edits, redating, conditions and `RemoveTenant`. A node that receives an unknown command stops to apply commands. So a new command is
     /// refused until all nodes have its version.
     pub const VERSION: u32 = 8;
 }

@@ -6,6 +6,7 @@
 //! lookups, leases, eviction) -> [`history`] (why a block is missing) -> [`events`] (changes of blocks, for watchers). Then
 //! the protocols between processes that share memory: [`cancel_flag`] (a client takes its memory back during a call),
 //! [`slot_seqlock`] (a reader checks that a slot was not reused), [`read_pins`] (slots that are pinned for readers).
+//! [`clock`] decides by which time data expires.
 //! [`access`] has the tokens of clients and their roles. [`size`] parses and prints numbers of bytes. [`versions`] says which
 //! versions of a stored format are read, and [`release_0_1`] converts those of the first release.
 //!
@@ -16,6 +17,7 @@ pub mod access;
 pub mod cancel_flag;
 pub mod catalogue;
 pub mod checksum;
+pub mod clock;
 pub mod confidential;
 pub mod directory;
 pub mod error;

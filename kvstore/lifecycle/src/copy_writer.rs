@@ -97,7 +97,7 @@ impl<'a> CopyWriter<'a> {
 
     pub async fn write(&self, upload: &mut ArchiveUpload<'_>) -> Result<ObjectName> {
         // The order matters: a drop of blocks that the check does not see has a later time than the object.
-        let now_ms = self.ports.host.unix_ms();
+        let now_ms = self.ports.host.steady_ms();
         self.check().await?;
         upload.write_object(now_ms).await
     }

@@ -359,6 +359,7 @@ impl Departures {
     fn may_leave(&self, name: &SessionName, session: &Session) -> bool {
         let parent = branches::session_of(name, session);
         !branches::is_emptied(name, session)
+            && !session.expires_only_here(self.ports.host.steady_ms())
             && parent.is_none_or(|parent| self.ports.log.table().get(&parent).is_none())
             && self.ports.log.namespace(name.namespace).is_some_and(|namespace| !is_private(&namespace.name))
     }

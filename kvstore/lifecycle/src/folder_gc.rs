@@ -300,7 +300,7 @@ impl FolderGc {
             }
             upload.add_tokens(span, tokens).await?;
             // The order matters: the upload of a session that returns after the check has a later time.
-            let now_ms = ports.host.unix_ms();
+            let now_ms = ports.host.steady_ms();
             ports.log.barrier().await?;
             if ports.has_tombstone(id.scope()) || ports.log.table().has_departed(&name, since) {
                 return Ok(());

@@ -140,9 +140,7 @@ pub enum LifecycleEvent {
 
 /// The wall clocks and the tasks of the node. Times are in milliseconds since 1970.
 pub trait NodeHost: Send + Sync {
-    /// The wall clock.
-    fn unix_ms(&self) -> u64;
-    /// The wall clock without its steps, which is that of the sessions.
+    /// The present, with which the sessions are stamped too.
     fn steady_ms(&self) -> u64;
     /// The earliest of the times that may be right, as far as the node can tell.
     fn trusted_ms(&self) -> u64;

@@ -30,6 +30,7 @@ mod archive;
 mod catalogue;
 pub mod cli;
 pub mod clients;
+mod clocks;
 mod cluster;
 pub mod config;
 pub mod embedded;

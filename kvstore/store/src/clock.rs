@@ -5,15 +5,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use kvkeep_core::Instant;
+use kvkeep_core::clock::{NodeClock, RecordedClock, Times};
 use parking_lot::Mutex;
-
-/// A step of the wall clock is accepted only after this time. So a wrong answer of a time server does not end a time to
-/// live.
-const STEP_LASTS: Duration = Duration::from_secs(600);
-/// A smaller difference of the wall clock is not a step.
-const MIN_STEP_MS: u64 = 1000;
-/// A start this long after the recorded time may have a wrong clock, which a node cannot tell from a long stop.
-const MAX_TRUSTED_STOP_MS: u64 = 900_000;
 
 /// Reads the clocks. `kvkeep-core` never does.
 #[derive(Debug)]
@@ -23,65 +16,33 @@ pub struct Clock {
     from_requests: bool,
     /// Largest `policy_clock_ms` of all requests.
     told: AtomicU64,
-    steady: Mutex<Steady>,
+    decision: Mutex<NodeClock>,
     has_record: bool,
-}
-
-/// The wall clock without its steps.
-#[derive(Debug)]
-struct Steady {
-    /// The wall clock at the start of the node.
-    zero_ms: u64,
-    /// When the wall clock was first seen with a different time.
-    stepped: Option<Instant>,
-    /// The recorded time, as long as the wall clock of the start is in doubt.
-    recorded_ms: Option<u64>,
-}
-
-impl Steady {
-    /// Compares with the wall clock. Returns the wall clock at the start of the node.
-    fn look(&mut self, now: Instant, unix_ms: u64) -> u64 {
-        let zero_ms = unix_ms.saturating_sub(now.0);
-        let lasts = |since: Instant| now.since(since) >= STEP_LASTS;
-        if zero_ms.abs_diff(self.zero_ms) < MIN_STEP_MS || self.stepped.is_some_and(lasts) {
-            (self.zero_ms, self.stepped) = (zero_ms, None);
-        } else {
-            self.stepped.get_or_insert(now);
-        }
-        self.zero_ms
-    }
-
-    /// Returns the earliest of the times that may be right.
-    fn trusted_ms(&mut self, now: Instant, unix_ms: u64) -> u64 {
-        let zero_ms = self.look(now, unix_ms);
-        if now.since(Instant(0)) >= STEP_LASTS {
-            self.recorded_ms = None;
-        }
-        self.recorded_ms.unwrap_or(zero_ms).saturating_add(now.0).min(unix_ms)
-    }
 }
 
 impl Clock {
     /// Starts at 0 ms. `from_requests`: the time of the policy is the largest time in any request.
     pub fn new(from_requests: bool) -> Self {
-        let steady = Mutex::new(Steady { zero_ms: Self::unix_ms(), stepped: None, recorded_ms: None });
-        Self { start: std::time::Instant::now(), from_requests, told: AtomicU64::new(0), steady, has_record: false }
+        let decision = Mutex::new(NodeClock::start(Self::unix_ms(), None));
+        Self { start: std::time::Instant::now(), from_requests, told: AtomicU64::new(0), decision, has_record: false }
     }
 
-    /// Compares the wall clock with the time that the last run of this node has recorded.
+    /// Compares the wall clock with what the last run of this node has recorded.
     #[must_use]
-    pub fn after(mut self, recorded_ms: Option<u64>) -> Self {
-        let steady = self.steady.get_mut();
-        let gap_ms = recorded_ms.map_or(0, |ms| steady.zero_ms.saturating_sub(ms));
-        if gap_ms > MAX_TRUSTED_STOP_MS {
-            steady.recorded_ms = recorded_ms;
-            tracing::warn!(
-                minutes = gap_ms / 60_000,
-                "this node was stopped for a long time, or its clock is ahead: if the clock is wrong, correct it within ten \
-                 minutes, after which sessions expire by it"
-            );
-        }
-        Self { has_record: recorded_ms.is_some(), ..self }
+    pub fn after(self, recorded: Option<&RecordedClock>) -> Self {
+        let decision = Mutex::new(NodeClock::start(Self::unix_ms(), recorded));
+        Self { start: std::time::Instant::now(), decision, has_record: recorded.is_some(), ..self }
+    }
+
+    /// Passes the monotonic clock and the wall clock to the decision which time it is.
+    pub fn decide<T>(&self, with: impl FnOnce(&mut NodeClock, u64, u64) -> T) -> T {
+        let mut decision = self.decision.lock();
+        with(&mut decision, self.monotonic().0, Self::unix_ms())
+    }
+
+    /// Returns the times for stamps and for expiry.
+    pub fn times(&self) -> Times {
+        self.decide(NodeClock::read)
     }
 
     /// Returns whether [`Clock::after`] had a time to compare with.
@@ -89,10 +50,9 @@ impl Clock {
         self.has_record
     }
 
-    /// The time by which sessions expire and archived objects are deleted. It equals [`Clock::steady_unix_ms`], except that it
-    /// follows a step back at once, and continues from the recorded time for ten minutes after a long stop.
+    /// The time by which sessions expire and archived objects are deleted.
     pub fn trusted_unix_ms(&self) -> u64 {
-        self.steady.lock().trusted_ms(self.monotonic(), Self::unix_ms())
+        self.times().passed_ms
     }
 
     /// Milliseconds since the node started, for leases and deadlines.
@@ -117,16 +77,14 @@ impl Clock {
         self.start.elapsed()
     }
 
-    /// Milliseconds since 1970, for times to live. This clock runs like the monotonic clock and follows a step of the wall
-    /// clock after ten minutes.
+    /// The present in milliseconds since 1970, as the log and the archive are stamped with it.
     pub fn steady_unix_ms(&self) -> u64 {
-        let now = self.monotonic();
-        self.steady.lock().look(now, Self::unix_ms()).saturating_add(now.0)
+        self.times().stamp_ms
     }
 
-    /// The value of [`Clock::steady_unix_ms`] when [`Clock::monotonic`] was 0.
-    pub fn zero_unix_ms(&self) -> u64 {
-        self.steady.lock().look(self.monotonic(), Self::unix_ms())
+    /// The time from which a new block's time to live counts.
+    pub fn block_unix_ms(&self) -> u64 {
+        self.times().block_stamp_ms
     }
 
     /// Milliseconds since 1970 on the wall clock of this host. It is shown to people, and event numbers start from it. Never
@@ -151,37 +109,4 @@ fn step_ms() -> i64 {
 #[cfg(not(debug_assertions))]
 const fn step_ms() -> i64 {
     0
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const DAY: u64 = 86_400_000;
-    const LASTS: u64 = STEP_LASTS.as_millis() as u64;
-
-    #[test]
-    fn the_time_of_a_doubtful_start_counts_after_it_has_lasted_and_never_after_its_correction() {
-        let (recorded, start) = (20_000 * DAY, 20_365 * DAY);
-        for wall in [start, recorded + DAY] {
-            let mut steady = Steady { zero_ms: start, stepped: None, recorded_ms: Some(recorded) };
-            let zeros = [LASTS - 1, LASTS, 3 * LASTS].map(|now| steady.trusted_ms(Instant(now), wall + now) - now);
-            assert_eq!(zeros, [recorded, wall, wall]);
-        }
-    }
-
-    #[test]
-    fn a_step_of_the_wall_clock_counts_after_it_has_lasted() {
-        let noon = 20_000 * DAY;
-        for (there, back) in [(noon + DAY, noon), (noon - DAY, noon)] {
-            let mut steady = Steady { zero_ms: noon, stepped: None, recorded_ms: None };
-            let mut at = |now: u64, zero: u64| steady.look(Instant(now), zero + now);
-            assert_eq!(at(1000, noon + 1), noon + 1, "it drifts");
-            assert_eq!(at(2000, there), noon + 1);
-            assert_eq!(at(1999 + LASTS, there), noon + 1);
-            assert_eq!(at(2000 + LASTS, back), noon, "it came back in time");
-            assert_eq!(at(3000 + LASTS, there), noon, "another step");
-            assert_eq!(at(3000 + 2 * LASTS, there), there);
-        }
-    }
 }

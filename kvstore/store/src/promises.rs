@@ -59,7 +59,7 @@ impl Promises {
     ) -> Promise {
         let ends_ms = |ttl: Duration| {
             let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
-            self.clock.steady_unix_ms().saturating_add(ttl_ms)
+            self.clock.block_unix_ms().saturating_add(ttl_ms)
         };
         match retained_by {
             RetainedBy::Sessions => Promise::SESSION,

@@ -24,7 +24,6 @@ use kvkeep_tiers::nvme::{
     DeviceId, EntryDecision, NvmeConfig, NvmeStore, PartCopy, PartKeys, index_dir, make_dirs, open_index,
 };
 
-use super::clock::Clock;
 use super::config::StoreConfig;
 use super::index_loader::Loader;
 use super::namespaces::Views;
@@ -106,14 +105,13 @@ pub(super) struct Recovered {
 /// Opens the tiers of a data folder, and fills a directory with their parts.
 pub(super) struct Recovery<'a> {
     config: &'a StoreConfig,
-    clock: &'a Clock,
     catalogue: &'a KnownNamespaces<'a>,
     report: Report,
 }
 
 impl<'a> Recovery<'a> {
-    pub(super) fn new(config: &'a StoreConfig, clock: &'a Clock, catalogue: &'a KnownNamespaces<'a>) -> Self {
-        Self { config, clock, catalogue, report: Report::default() }
+    pub(super) fn new(config: &'a StoreConfig, catalogue: &'a KnownNamespaces<'a>) -> Self {
+        Self { config, catalogue, report: Report::default() }
     }
 
     /// Opens both tiers. Blocks.
@@ -140,7 +138,6 @@ impl<'a> Recovery<'a> {
 
     fn new_directory(&self) -> Directory {
         let mut directory = Directory::new(self.config.limits.directory, self.config.policy);
-        directory.promises_mut().set_zero(self.clock.zero_unix_ms());
         directory.quotas_mut().set_quotas(&self.catalogue.quotas);
         directory
     }

@@ -149,7 +149,7 @@ impl Remover {
     async fn remove_expired(self: Arc<Self>, tasks: Tasks) {
         let mut sweep = u32::MAX;
         while tasks.pause(TICK).await {
-            self.expire_blocks(self.clock.monotonic()).await;
+            self.expire_blocks(kvkeep_core::Instant(self.clock.times().block_passed_ms)).await;
             self.sweep_stale(&mut sweep).await;
         }
     }
@@ -157,7 +157,6 @@ impl Remover {
     async fn expire_blocks(&self, now: kvkeep_core::Instant) {
         let expired = {
             let mut directory = self.storage.directory.lock();
-            directory.promises_mut().set_zero(self.clock.zero_unix_ms());
             let expired = directory.promises_mut().expire(now, EXPIRE_BLOCKS);
             self.taken_out(expired, MissReason::Expired).collect::<Vec<_>>()
         };

@@ -53,7 +53,7 @@ impl BlockStore {
         clock: Arc<Clock>,
         catalogue: KnownNamespaces<'_>,
     ) -> Result<(Arc<Self>, Background)> {
-        let Recovered { directory, arena, nvme, refused, report } = Recovery::new(&config, &clock, &catalogue).run()?;
+        let Recovered { directory, arena, nvme, refused, report } = Recovery::new(&config, &catalogue).run()?;
         let limits = &config.limits;
         let nvme_bytes = config.nvme.bytes;
         let views = catalogue.views;

@@ -7,8 +7,9 @@ use kvkeep_client::proto::{NodeInfo, RemovalCost};
 use kvkeep_help::examples;
 use serde_json::json;
 
+use crate::clock;
 use crate::cluster;
-use crate::confirm::confirm;
+use crate::confirm::{Consent, confirm};
 use crate::failure::{Failure, Outcome};
 use crate::output::fields;
 use crate::server::Server;
@@ -61,6 +62,15 @@ pub enum NodeCommand {
         /// Name or number of the node
         node: String,
     },
+    /// Confirm that the clock of this server is right, so that it stops postponing expiry after a jump or a long stop
+    #[command(after_help = examples(&[
+        "kvkeepctl node confirm-clock --dry-run",
+        "kvkeepctl node confirm-clock",
+    ]))]
+    ConfirmClock {
+        #[command(flatten)]
+        consent: Consent,
+    },
 }
 
 pub async fn run(server: &Server, command: &NodeCommand) -> Outcome {
@@ -74,6 +84,7 @@ pub async fn run(server: &Server, command: &NodeCommand) -> Outcome {
         NodeCommand::Drain { node, cancel } => drain(server, known(node).await?.node, *cancel).await,
         NodeCommand::Remove { node, force, dry_run: true, .. } => preview(server, &known(node).await?, *force).await,
         NodeCommand::Remove { node, yes, force, .. } => remove(server, &known(node).await?, *yes, *force).await,
+        NodeCommand::ConfirmClock { consent } => clock::confirm(server, *consent).await,
         NodeCommand::Restore { node } => restore(server, &known(node).await?).await,
     }
 }
@@ -105,6 +116,9 @@ async fn drain(server: &Server, node: u64, cancel: bool) -> Outcome {
         if sessions == 0 || cancel {
             return server.out.print("node_drain", json!({ "node": node, "draining": !cancel, "sessions": sessions }));
         }
+        if shown.is_none() {
+            check_others_suffice(server, node, sessions).await?;
+        }
         if shown != Some(sessions) {
             let left = counted(sessions, "session is", "sessions are");
             eprintln!("{left} still on node {node}. Ctrl-C ends only this display");
@@ -112,6 +126,27 @@ async fn drain(server: &Server, node: u64, cancel: bool) -> Outcome {
         }
         tokio::time::sleep(LOOK_EVERY).await;
     }
+}
+
+/// Fails if a drain cannot end, because too few nodes remain for the copies.
+async fn check_others_suffice(server: &Server, node: u64, sessions: u64) -> Outcome {
+    let cluster = server.client.admin().cluster(&server.call).await?;
+    let stays = |other: &&NodeInfo| other.node != node && other.state != "removed" && other.state != "draining";
+    let staying = cluster.nodes.iter().filter(stays).count() as u64;
+    if staying >= u64::from(cluster.copies) {
+        return Ok(());
+    }
+    let problem = format!(
+        "node {node} keeps {}, because each needs {} copies and only {}",
+        counted(sessions, "session", "sessions"),
+        cluster.copies,
+        counted(staying, "other node stays", "other nodes stay"),
+    );
+    let advice = format!(
+        "add a node and repeat the command, or end the drain with `kvkeep node drain {node} --cancel`. If fewer copies are enough, \
+         `kvkeep node remove {node}` succeeds as soon as another node has every session"
+    );
+    Err(Failure::failed(problem).advise(advice))
 }
 
 async fn cost_of(server: &Server, node: &NodeInfo) -> Outcome<RemovalCost> {

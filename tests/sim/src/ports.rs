@@ -388,17 +388,13 @@ impl SessionBlocks for SimPorts {
 }
 
 impl NodeHost for SimPorts {
-    fn unix_ms(&self) -> u64 {
+    fn steady_ms(&self) -> u64 {
         wall_clock_ms(&self.shared.world, self.machine.clock_error_ms())
     }
 
-    fn steady_ms(&self) -> u64 {
-        self.unix_ms()
-    }
-
-    /// Trusts the clock at once, whereas a server waits ten minutes before it trusts a new time.
+    /// Trusts the clock at once, whereas a server doubts a new time at first.
     fn trusted_ms(&self) -> u64 {
-        self.unix_ms()
+        self.steady_ms()
     }
 
     fn has_clock_record(&self) -> bool {

@@ -73,6 +73,7 @@ calls! {
     "list_nodes", Repeatable: admin.list_nodes(ListNodesRequest) -> ListNodesReply;
     "remove_node", Repeatable: admin.remove_node(RemoveNodeRequest) -> RemoveNodeReply;
     "restore_node", Repeatable: admin.restore_node(RestoreNodeRequest) -> RestoreNodeReply;
+    "confirm_clock", Repeatable: admin.confirm_clock(ConfirmClockRequest) -> ConfirmClockReply;
     "drain_node", Repeatable: admin.drain_node(DrainNodeRequest) -> DrainNodeReply;
     "show_node", Repeatable: admin.show_node(ShowNodeRequest) -> ShowNodeReply;
     "cluster_status", Repeatable: admin.cluster_status(ClusterStatusRequest) -> ClusterStatusReply;

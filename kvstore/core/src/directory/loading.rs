@@ -243,7 +243,6 @@ pub(super) mod tests {
     ) -> (Directory, Vec<FoundPart>) {
         let mut directory = Directory::new(DirectoryLimits::default(), kind);
         let mut refused = Vec::new();
-        directory.promises_mut().set_zero(1000);
         for parts in calls {
             refused.extend(PrefixLoader::new(&mut directory, HANDLE, TenantId(0), layout).load(parts).unwrap());
         }

@@ -8,8 +8,7 @@
 //! When a promise ends, the others remain: a durable block that is still promised as cached becomes a cached block.
 //!
 //! A block with a time to live therefore stores two ends, that of all promises and that of the durable ones, and other blocks
-//! need no memory for them. The ends survive a restart, so they depend on the wall clock, a change of which takes effect after
-//! ten minutes.
+//! need no memory for them. The ends survive a restart, so they are times since 1970, which [`crate::clock`] provides.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
@@ -26,12 +25,10 @@ use super::{Directory, DirectoryPromises, Located};
 /// An expired block that is leased or pinned stays, and is checked again after this time.
 const HELD_AGAIN: Duration = Duration::from_secs(1);
 
-/// Lifetimes of the blocks whose parts do not imply them, on the clock of the directory. They are in trees, because a hash
-/// table would double its size under the node's mutex.
+/// Lifetimes of the blocks whose parts do not imply them. They are in trees, because a hash table
+/// would double its size under the node's mutex.
 #[derive(Default)]
 pub(super) struct Lifetimes {
-    /// The wall clock when the clock of the directory was 0.
-    zero_unix_ms: u64,
     of: BTreeMap<Digest, Lifetime>,
     due: BTreeSet<(Instant, Digest)>,
 }
@@ -44,15 +41,6 @@ impl Lifetimes {
         let Some(lifetime) = lifetime else { return };
         self.due.extend(next_end(&lifetime).map(|at| (at, digest)));
         self.of.insert(digest, lifetime);
-    }
-
-    /// Converts from the wall clock. Promises that have ended already are due at once.
-    pub(super) fn own(&self, lifetime: Lifetime) -> Lifetime {
-        each_end(lifetime, |ms| ms.saturating_sub(self.zero_unix_ms).max(1))
-    }
-
-    pub(super) fn unix(&self, lifetime: Lifetime) -> Lifetime {
-        each_end(lifetime, |ms| ms.saturating_add(self.zero_unix_ms))
     }
 
     /// Number of blocks in the table. Checks that exactly those with an end are in the queue.
@@ -85,12 +73,6 @@ pub struct Promised {
 }
 
 impl DirectoryPromises<&mut Directory> {
-    /// Sets the wall clock, in milliseconds since 1970, for 0 on the clock of [`Self::expire`]. Callers pass and get
-    /// lifetimes on the wall clock. The directory uses its own clock internally.
-    pub fn set_zero(&mut self, unix_ms: u64) {
-        self.0.lifetimes.zero_unix_ms = unix_ms;
-    }
-
     /// Adds a promise for a part, and raises its durability if needed. Never weakens it. `None`: the part was removed or has
     /// another version. Otherwise returns whether the promise is now stronger or longer.
     pub fn raise_durability(&mut self, id: &PartId, version: Version, promise: Promise) -> Option<bool> {
@@ -98,7 +80,7 @@ impl DirectoryPromises<&mut Directory> {
         let part = self.0.slab[entry].parts.find(id.group, id.rank).filter(|p| p.version() == version)?.clone();
         let before = self.promise_of(&self.0.slab[entry], &part);
         let lifetime = self.lifetime(&self.0.slab[entry]);
-        let now = before.join(Promise { lifetime: self.0.lifetimes.own(promise.lifetime), ..promise });
+        let now = before.join(promise);
         if now == before {
             return Some(false);
         }
@@ -124,7 +106,7 @@ impl DirectoryPromises<&mut Directory> {
     }
 
     /// Ends expired promises to clients, of at most `most` blocks, longest overdue first. Removes the blocks for which no
-    /// promise is left, and returns their parts. The caller frees the copies.
+    /// promise is left, and returns their parts. The caller frees the copies. `now` counts from 1970.
     pub fn expire(&mut self, now: Instant, most: usize) -> Vec<Located> {
         let due = self.0.lifetimes.due.iter().take_while(|(at, _)| *at <= now).take(most);
         let due: Vec<Digest> = due.map(|(_, digest)| *digest).collect();
@@ -185,7 +167,7 @@ impl DirectoryPromises<&mut Directory> {
 
     /// Adds the promise for a part that was committed. `others`: the lifetime of the block before; `None`: it had no parts.
     pub(super) fn promise_new(&mut self, id: EntryId, promise: Promise, others: Option<Lifetime>) {
-        let lifetime = self.0.lifetimes.own(promise.lifetime);
+        let lifetime = promise.lifetime;
         self.set_lifetime(id, others.map_or(lifetime, |others| others.join(lifetime)));
     }
 
@@ -206,7 +188,6 @@ impl<D: Deref<Target = Directory>> DirectoryPromises<D> {
         let e = self.0.slab.peek(&id.digest)?;
         let part = e.parts.find(id.group, id.rank)?;
         let promise = self.promise_of(&e, part);
-        let promise = Promise { lifetime: self.0.lifetimes.unix(promise.lifetime), ..promise };
         Some(Promised { place: part.place(), promise })
     }
 
@@ -214,7 +195,7 @@ impl<D: Deref<Target = Directory>> DirectoryPromises<D> {
         Promise::new(part.durability, part.retained_by, self.lifetime(entry))
     }
 
-    /// The lifetime of a block, on the clock of the directory.
+    /// The lifetime of a block.
     pub(super) fn lifetime(&self, e: &DirectoryEntry) -> Lifetime {
         let own = e.has(DirectoryEntry::EXPIRES).then(|| self.0.lifetimes.of.get(&e.digest)).flatten();
         own.copied().unwrap_or_else(|| e.usual_lifetime())
@@ -235,10 +216,9 @@ mod tests {
         Promise::new(durability, RetainedBy::Caller, Lifetime::until(ends_ms))
     }
 
-    /// A directory whose clock was 0 at 1,000 ms on the wall clock, with one block that was put with this promise.
+    /// A directory with one block that was put with this promise.
     fn put(durability: Durability, ends_ms: u64) -> Directory {
         let mut dir = directory();
-        dir.promises_mut().set_zero(1000);
         let m = crate::PartMeta { durability, lifetime: Lifetime::until(ends_ms), ..meta(part(0, 0, 0), 0, None) };
         dir.insert(&m, &plain(), Placed::Lower(place(0)), &RequestInfo::NONE, Instant(0)).unwrap();
         dir
@@ -249,7 +229,7 @@ mod tests {
         dir.promises().promised(&part(0, 0, 0)).map(|p| p.promise.durability)
     }
 
-    /// The durability that the block has at a time of the directory's clock; `None`: it was removed.
+    /// The durability that the block has at this time; `None`: it was removed.
     fn at(dir: &mut Directory, now: u64) -> Option<Durability> {
         dir.promises_mut().expire(Instant(now), 9);
         durability(dir)
@@ -257,19 +237,15 @@ mod tests {
 
     #[test]
     fn a_block_is_taken_out_when_the_last_promise_ends() {
-        let mut dir = put(Durability::Cached, 1050);
-        assert_eq!(dir.promises_mut().renew(&part(0, 0, 0), V, caller(Durability::Cached, 1030)), Some(false));
-        assert_eq!(dir.promises_mut().renew(&part(0, 0, 0), V, caller(Durability::Cached, 1070)), Some(true));
+        let mut dir = put(Durability::Cached, 50);
+        assert_eq!(dir.promises_mut().renew(&part(0, 0, 0), V, caller(Durability::Cached, 30)), Some(false));
+        assert_eq!(dir.promises_mut().renew(&part(0, 0, 0), V, caller(Durability::Cached, 70)), Some(true));
         assert_eq!(
-            dir.promises_mut().renew(&part(0, 0, 0), V, caller(Durability::Durable, 1070)),
+            dir.promises_mut().renew(&part(0, 0, 0), V, caller(Durability::Durable, 70)),
             None,
             "it is not a durable block"
         );
-        assert_eq!(
-            dir.promises().promised(&part(0, 0, 0)).unwrap().promise,
-            caller(Durability::Cached, 1070),
-            "on the wall clock"
-        );
+        assert_eq!(dir.promises().promised(&part(0, 0, 0)).unwrap().promise, caller(Durability::Cached, 70));
         assert_eq!(at(&mut dir, 69), Some(Durability::Cached));
         let gone = dir.promises_mut().expire(Instant(70), 9);
         assert_eq!(gone.iter().map(|part| part.id.digest).collect::<Vec<_>>(), [digest(0)]);
@@ -280,11 +256,11 @@ mod tests {
     #[test]
     fn a_promise_without_an_end_lifts_a_time_to_live() {
         for durability in [Durability::Cached, Durability::Durable] {
-            let mut dir = put(durability, 1050);
+            let mut dir = put(durability, 50);
             assert_eq!(dir.promises_mut().renew(&part(0, 0, 0), V, caller(durability, Lifetime::NEVER)), Some(true));
             assert_eq!(at(&mut dir, u64::MAX), Some(durability));
         }
-        let mut dir = put(Durability::Cached, 1050);
+        let mut dir = put(Durability::Cached, 50);
         dir.promises_mut().raise_durability(&part(0, 0, 0), V, caller(Durability::Durable, Lifetime::NEVER));
         assert_eq!(at(&mut dir, u64::MAX), Some(Durability::Durable));
     }
@@ -292,7 +268,7 @@ mod tests {
     /// The second put of a part was acknowledged too.
     #[test]
     fn the_loser_of_two_puts_was_promised_the_winner_s_block() {
-        let mut dir = put(Durability::Durable, 1050);
+        let mut dir = put(Durability::Durable, 50);
         let late = crate::PartMeta { version: Version(2), ..meta(part(0, 0, 0), 0, None) };
         let inserted = dir.insert(&late, &plain(), Placed::Upper(slot(9)), &RequestInfo::NONE, Instant(0)).unwrap();
         assert_eq!(inserted, Inserted::Exists { version: V, durability: Durability::Durable });
@@ -303,7 +279,7 @@ mod tests {
     #[test]
     fn a_durable_block_with_a_time_to_live_becomes_the_cache_block_that_it_was() {
         let mut dir = put(Durability::Cached, Lifetime::NEVER);
-        dir.promises_mut().raise_durability(&part(0, 0, 0), V, caller(Durability::Durable, 1050));
+        dir.promises_mut().raise_durability(&part(0, 0, 0), V, caller(Durability::Durable, 50));
         assert_eq!(at(&mut dir, 49), Some(Durability::Durable));
         assert_eq!(at(&mut dir, 50), Some(Durability::Cached));
         assert_eq!(at(&mut dir, u64::MAX), Some(Durability::Cached));
@@ -315,8 +291,8 @@ mod tests {
         // 40, and at 60.
         for (put_as, ends, early, late) in [
             (Durability::Cached, Lifetime::NEVER, Some(Durability::Cached), Some(Durability::Cached)),
-            (Durability::Cached, 1050, Some(Durability::Cached), None),
-            (Durability::Durable, 1050, Some(Durability::Durable), None),
+            (Durability::Cached, 50, Some(Durability::Cached), None),
+            (Durability::Durable, 50, Some(Durability::Durable), None),
             (Durability::Durable, Lifetime::NEVER, Some(Durability::Durable), Some(Durability::Durable)),
         ] {
             for (now, left) in [(40, early), (60, late)] {
@@ -344,7 +320,7 @@ mod tests {
 
     #[test]
     fn a_lease_and_a_pin_outlast_a_time_to_live() {
-        let mut dir = put(Durability::Cached, 1050);
+        let mut dir = put(Durability::Cached, 50);
         let ask = super::super::testing::ask(1, b"r", 5);
         dir.leases_mut().lease(&ask, &[digest(0)], &RequestInfo::NONE, Instant(0), Instant(0)).unwrap();
         assert_eq!(at(&mut dir, 60), Some(Durability::Cached));

@@ -148,7 +148,7 @@ impl<E, W: FnMut(&[u8]) -> Result<(), E>> PrefixSaver<'_, W> {
         for e in blocks {
             self.parts += e.parts.iter().count() as u64;
             if e.has(DirectoryEntry::EXPIRES) {
-                let Lifetime { ends_ms, durable_ends_ms } = directory.lifetimes.unix(directory.promises().lifetime(&e));
+                let Lifetime { ends_ms, durable_ends_ms } = directory.promises().lifetime(&e);
                 record.extend([ends_ms, durable_ends_ms].map(u64::to_le_bytes).as_flattened());
             }
         }

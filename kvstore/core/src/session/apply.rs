@@ -10,7 +10,7 @@ use super::stored::{self, Piece};
 use super::table::{SessionTable, Write};
 use super::{
     Declared, GrownFrom, MAX_BLOCKS, MAX_MANIFESTS_BLOCKS, MAX_SESSIONS, MAX_TEXTS, Manifest, PERSISTENT_ATTRIBUTE,
-    RUN_BLOCKS, Replica, Residence, Session, SessionId, SessionName, SessionRevision, TokenBlock,
+    RUN_BLOCKS, Replica, Residence, Session, SessionId, SessionName, SessionRevision, TokenBlock, TtlStart,
 };
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{Digest, TenantId, WeightsVersion};
@@ -54,6 +54,7 @@ impl SessionTable {
         now_ms: u64,
         writes: &mut Vec<Write>,
     ) -> Result<SessionOutcome> {
+        self.newest_ms = self.newest_ms.max(now_ms);
         self.apply_since(command, 0, index, now_ms, writes)
     }
 
@@ -137,6 +138,10 @@ impl SessionTable {
                 self.apply(*command, index, now_ms, writes)
             }
             SessionCommand::Edit(edit) => self.edit(*edit, index, now_ms, writes),
+            SessionCommand::Redate { now_ms, names } => {
+                self.redate(&names, now_ms, writes);
+                Ok(SessionOutcome::Changed)
+            }
             SessionCommand::BeginGc { node } => {
                 let epoch = self.gc_epochs.entry(node).or_default();
                 *epoch += 1;
@@ -165,6 +170,7 @@ impl SessionTable {
         let (blocks, runs, tokens, token_blocks) = (s.blocks(), s.manifest.runs(), s.tokens, s.token_blocks.len());
         change(s);
         s.changed_ms = s.changed_ms.max(now_ms);
+        s.ttl_start = TtlStart::default();
         s.residence.is_archived = false;
         delete_pieces(name, s.uid, s.manifest.runs()..runs, s.token_blocks.len()..token_blocks, writes);
         // If the session is shorter now, its last run and its last text may be shorter, too. Store them again.
@@ -240,6 +246,7 @@ impl SessionTable {
             replicas: Vec::new(),
             residence: Residence::default(),
             grown_from: GrownFrom::default(),
+            ttl_start: TtlStart::default(),
         };
         if let Some((parent_id, cut)) = from {
             let parent = self.known(&SessionName { namespace: name.namespace, id: parent_id.clone() })?;
@@ -339,7 +346,8 @@ impl SessionTable {
         by.check_has_blocks(&name.id)?;
         let used_ms = if old.residence.blocks_left { now_ms } else { old.residence.used_ms };
         let residence = Residence { is_archived: false, blocks_left: false, used_ms, ..old.residence.clone() };
-        let session = Session { pinned: old.pinned, residence, ..by.with_properties(new) };
+        let ttl_start = if new.changed_ms == old.changed_ms { old.ttl_start } else { TtlStart::default() };
+        let session = Session { pinned: old.pinned, residence, ttl_start, ..by.with_properties(new) };
         self.delete(&name, writes);
         Ok(self.move_session(from, &name, session, writes))
     }

@@ -191,6 +191,13 @@ pub enum SessionCommand {
     },
     /// Forks a session, removes its end and appends to it, all or nothing.
     Edit(Box<SessionEdit>),
+    /// Lets the times to live of [misdated](super::SessionTable::misdated) sessions count from the present. It needs version 8.
+    Redate {
+        /// The time of the proposal.
+        now_ms: u64,
+        /// The sessions.
+        names: Vec<SessionName>,
+    },
 }
 
 /// A session in [`SessionCommand::Leave`].

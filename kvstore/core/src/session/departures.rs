@@ -74,6 +74,7 @@ impl SessionTable {
             let archived = Session {
                 uid: session.uid,
                 residence: session.residence.clone(),
+                ttl_start: session.ttl_start,
                 ..session.with_properties(properties)
             };
             let has_parent =
@@ -81,9 +82,9 @@ impl SessionTable {
             if session.revision() != revision || archived != **session || session.pinned.is_some() || has_parent {
                 continue;
             }
-            if !only_blocks {
+            if !only_blocks && !session.is_redated() {
                 self.delete(&name, writes);
-            } else if session.durability == Durability::Durable {
+            } else if only_blocks && session.durability == Durability::Durable {
                 self.store_head(&name, writes, |session| {
                     session.durability = Durability::Cached;
                     session.residence.blocks_left = true;

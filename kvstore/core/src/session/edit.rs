@@ -41,12 +41,12 @@ pub struct SessionEdit {
 }
 
 impl SessionTable {
-    /// Whether an edit has been applied. All nodes then know the commands of [`EDIT_VERSION`], even those that are away.
+    /// Whether an edit or a redating has been applied. All nodes then know the commands of [`EDIT_VERSION`], even those that are away.
     pub fn has_edits(&self) -> bool {
         self.has_edits
     }
 
-    fn note_edits(&mut self, writes: &mut Vec<Write>) {
+    pub(super) fn note_edits(&mut self, writes: &mut Vec<Write>) {
         if !std::mem::replace(&mut self.has_edits, true) {
             writes.push(Write::Put(stored::HAS_EDITS_KEY.to_vec(), vec![EDIT_VERSION as u8]));
         }

@@ -10,6 +10,7 @@
 //!  ├ apply.rs     applies commands to the state
 //!  ├ edit.rs      a fork, a truncation and an append in one command
 //!  ├ revision.rs  names a state, so that a later step can depend on it
+//!  ├ redating.rs  lets sessions with a wrong stamp expire on time
 //!  ├ implicit.rs  sessions that nobody asked to keep, and their eviction
 //!  └ departures.rs  idle sessions leave for the archive, and return (with `residence` and `departure_log`)
 //! ```
@@ -32,6 +33,7 @@ pub mod implicit;
 #[cfg(test)]
 mod implicit_tests;
 pub mod manifest;
+mod redating;
 pub mod release_0_1;
 #[cfg(test)]
 mod replica_tests;
@@ -57,6 +59,7 @@ pub use apply::is_closed;
 pub use command::{LeavingSession, Observation, ReplicaAck, SessionChange, SessionCommand, SessionCut, SessionOutcome};
 pub use edit::{EDIT_VERSION, MAX_EDIT_BLOCKS, SessionEdit};
 pub use manifest::{CheckedRuns, Manifest, RUN_BLOCKS, SeenRuns};
+pub use redating::TtlStart;
 pub use replicas::{MAX_REPLICAS, Replica};
 pub use residence::{Residence, needs_archived_blocks};
 pub use revision::{EXPECTED_REVISION, GrownFrom, SessionRevision, has_other_revision};
@@ -246,6 +249,9 @@ pub struct Session {
     /// The state since which it has only grown.
     #[serde(skip)]
     pub grown_from: GrownFrom,
+    /// Replaces `changed_ms` for the time to live, if that stamp is wrong.
+    #[serde(skip)]
+    pub ttl_start: TtlStart,
 }
 
 impl Session {
@@ -261,7 +267,7 @@ impl Session {
 
     /// Time at which the session is deleted if it does not change before. `None`: never.
     pub fn expires_ms(&self) -> Option<u64> {
-        (self.ttl_ms != 0).then(|| self.changed_ms.saturating_add(self.ttl_ms))
+        (self.ttl_ms != 0).then(|| self.ttl_start_ms().saturating_add(self.ttl_ms))
     }
 
     /// Namespace and weights version of the session's blocks.

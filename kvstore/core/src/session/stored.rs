@@ -9,13 +9,14 @@
 //!
 //! - Head: version 2, then in [postcard](https://postcard.jamesmunns.com/wire-format) the id, the fields of [`Session`] that
 //!   are not skipped, the numbers of its blocks, token blocks and tokens, and its replicas. Version 1 has no replicas.
-//!   Version 3 adds the [`Residence`], and is used only if that differs from its default.
+//!   Version 3 adds the [`Residence`], and is used only if that differs from its default. Version 4 adds the
+//!   [`TtlStart`], and is used only for a session that has one.
 //! - Run: 1 to 32 digests of 16 bytes.
 //! - Text: version 1, then a [`TokenBlock`](super::TokenBlock) in postcard.
 //!
 //! The garbage collection epochs of all nodes are one value in postcard, under the key `FF FF`. The log index of the last
 //! departure in a bucket of names is under `FF FE` and the bucket's number, and `FF FD` records that a session has left.
-//! `FF FB`, followed by zeros, records that an edit has been applied. Its value is the version of the commands, 8.
+//! `FF FB`, followed by zeros, records that an edit or a redating has been applied. Its value is the version of the commands, 8.
 //!
 //! The uid is random, and the slot is bits 32 and up of the FNV-1a hash of namespace (little-endian) and id, modulo 1,024. The
 //! state is damaged if runs or texts have a gap or disagree with their head, or if two sessions share a name. Only nodes with
@@ -24,19 +25,20 @@
 //! Ids that begin with the byte 1 belong to internal sessions. These are unfinished restores; the archive's tombstones,
 //! `lost FOLDER`, `owner`, `receipts` and `scan` in namespace 0; `erased UID UID`, with a deleted session's blocks and in
 //! `signed` the members that have removed them; `outdated UID TIME`, which keeps older copies of an expired session from
-//! returning; `note NAMESPACE WEIGHTS_VERSION INDEX RANDOM`; and `dropped blocks`, whose attributes `until_ms` and
+//! returning; `note NAMESPACE WEIGHTS_VERSION INDEX RANDOM`; `removed blocks`, with the blocks of durable sessions that
+//! clients have removed; and `dropped blocks`, whose attributes `until_ms` and
 //! `before_weights_version` select the archived blocks that are not reused.
 
 use serde::{Deserialize, Serialize};
 
-use super::{RUN_BLOCKS, Replica, Residence, Session, SessionId, SessionName, release_0_1};
+use super::{RUN_BLOCKS, Replica, Residence, Session, SessionId, SessionName, TtlStart, release_0_1};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{Digest, MemberId, NamespaceId};
 use crate::types::Durability;
 use crate::versions::FormatVersions;
 
 const VALUES: FormatVersions<u8> = FormatVersions { name: "value of the sessions", oldest: 1, current: 1 };
-const HEADS: FormatVersions<u8> = FormatVersions { name: "head of a session", oldest: 1, current: 3 };
+const HEADS: FormatVersions<u8> = FormatVersions { name: "head of a session", oldest: 1, current: 4 };
 pub(super) const KEY_BYTES: usize = 19;
 
 /// The key of the garbage collection epochs. No session is in this slot.
@@ -96,18 +98,27 @@ pub(super) fn parse(key: &[u8]) -> Result<(u16, NamespaceId, u64, Piece)> {
 pub(super) fn head(id: &SessionId, s: &Session) -> Vec<u8> {
     let head = (id, s, s.manifest.len(), s.token_blocks.len() as u32, s.tokens, &s.replicas);
     // As in `encode`.
+    if s.is_redated() {
+        return postcard::to_extend(&(head, &s.residence, s.ttl_start), vec![HEADS.current]).unwrap_or_default();
+    }
     match s.residence == Residence::default() {
         true => postcard::to_extend(&head, vec![2]).unwrap_or_default(),
-        false => postcard::to_extend(&(head, &s.residence), vec![HEADS.current]).unwrap_or_default(),
+        false => postcard::to_extend(&(head, &s.residence), vec![3]).unwrap_or_default(),
     }
 }
 
 /// Reads a head. Returns the session without its lists, and their expected lengths.
 pub(super) fn read_head(uid: u64, value: &[u8]) -> Result<(SessionId, Session, Lengths)> {
+    let mut ttl_start = TtlStart::default();
     let (rest, replicas, residence): (HeadFields, Option<Vec<Replica>>, Residence) = match versioned(value, HEADS)? {
         (1, fields) => (whole(&release_0_1::session_head(fields).unwrap_or_default())?, None, Residence::default()),
         (2, fields) => whole(fields).map(|(rest, replicas)| (rest, Some(replicas), Residence::default()))?,
-        (_, fields) => whole(fields).map(|(rest, replicas, residence)| (rest, Some(replicas), residence))?,
+        (3, fields) => whole(fields).map(|(rest, replicas, residence)| (rest, Some(replicas), residence))?,
+        (_, fields) => {
+            let (rest, replicas, residence, start) = whole(fields)?;
+            ttl_start = start;
+            (rest, Some(replicas), residence)
+        }
     };
     let (id, session, blocks, token_blocks, tokens) = rest;
     SessionId::new(id.as_internal().unwrap_or(id.as_str())).map_err(|_| corrupt("the id of a session is not valid"))?;
@@ -115,7 +126,7 @@ pub(super) fn read_head(uid: u64, value: &[u8]) -> Result<(SessionId, Session, L
     let has_durable_blocks = token_blocks > 0 || session.durability == Durability::Durable && blocks > 0;
     let only = || has_durable_blocks.then_some(Replica { node: MemberId::FIRST, incomplete_since: 0 });
     let replicas = replicas.unwrap_or_else(|| only().into_iter().collect());
-    Ok((id, Session { uid, tokens, replicas, residence, ..session }, (blocks, token_blocks)))
+    Ok((id, Session { uid, tokens, replicas, residence, ttl_start, ..session }, (blocks, token_blocks)))
 }
 
 /// A head without replicas, as in version 1.

@@ -40,6 +40,9 @@ pub struct SessionTable {
     pub(super) departures: DepartureLog,
     pub(super) implicit: ImplicitUsage,
     pub(super) has_edits: bool,
+    pub(super) newest_ms: u64,
+    /// Number of sessions whose time to live begins again when the stamp that it has replaced arrives.
+    pub(super) awaiting_replaced_time: usize,
     /// The session that is being loaded. Its head was read, its lists follow.
     loading: Option<(SessionName, Session, Lengths)>,
 }
@@ -194,11 +197,15 @@ impl SessionTable {
         let pinned = if session.pinned.is_some() { blocks } else { 0 };
         let of_tenant = self.pinned.entry(session.tenant).or_default();
         let internal = usize::from(name.id.as_internal().is_some());
+        let awaiting = usize::from(session.awaits_replaced_time());
         if comes {
+            self.newest_ms = self.newest_ms.max(session.changed_ms).max(session.ttl_start_ms());
+            self.awaiting_replaced_time += awaiting;
             self.internal += internal;
             self.blocks += blocks;
             *of_tenant += pinned;
         } else {
+            self.awaiting_replaced_time -= awaiting;
             self.internal -= internal;
             self.blocks -= blocks;
             *of_tenant -= pinned;

@@ -115,7 +115,11 @@ impl InspectApi {
             /// 1 if sessions can be read and changed on this node, 0 while there is no majority of the voting nodes.
             "kvkeep_has_leader" => u64::from(has_leader),
             /// 1 if this node was removed from its cluster, so that it is not ready for clients.
-            "kvkeep_node_removed" => u64::from(self.is_removed()),
+            "kvkeep_node_removed" => u64::from(self.readiness.is_removed()),
+            /// How far the clock of this node differs from that of the voters, in either direction. 0 within a minute.
+            "kvkeep_clock_error_seconds" => self.clock_watch.error_seconds(),
+            /// Running time for which a lone server still postpones expiry after a large jump of its clock, or a long stop.
+            "kvkeep_expiry_postponed_seconds" => self.clock_watch.postponed_seconds(),
             /// Other nodes of the cluster that answer.
             "kvkeep_nodes_reachable" => reachable as u64,
             /// Pairs of cards over which this node reads from other nodes.

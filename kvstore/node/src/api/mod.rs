@@ -4,14 +4,15 @@
 //!
 //! This file has what the requests share: caller, deadline and limits. Then read [`hello`] -> [`roles`] (who can call what) ->
 //! [`lookup`] (with leases and prefetch) -> [`get`] (measured by `load_meter`) -> [`put`] (reserve and commit), which belong to [`Api`].
-//! `grants` ends the leases and reservations of a call whose reply does not reach its client.
+//! `grants` ends the leases and reservations of a call whose reply does not reach its client, and `departure` delays a stop for
+//! clients that fail over.
 //!
 //! | part | files |
 //! |---|---|
 //! | [`SessionApi`] | `sessions`, `append`, `save` (with `save_plan` and `save_port`), `restore`, `idle_sessions` |
-//! | [`CatalogueApi`] | `namespaces`, `tenants`, `keys` |
+//! | [`CatalogueApi`] | `namespaces`, `tenants`, `keys` (the last two with `tenant_data`) |
 //! | [`ArchiveApi`] | `archive`, `archive_checks` |
-//! | [`InspectApi`] | `inspect`, `gauges`, `fsck` |
+//! | [`InspectApi`] | `inspect`, `readiness`, `gauges`, `fsck` |
 //! | [`NodesApi`] | `nodes` |
 
 mod append;
@@ -19,6 +20,7 @@ mod archive;
 mod archive_checks;
 pub mod call_meter;
 pub(crate) mod deadline;
+pub(crate) mod departure;
 mod fsck;
 mod fsck_runs;
 mod gauges;
@@ -35,12 +37,14 @@ pub mod members;
 pub mod namespaces;
 mod nodes;
 pub mod put;
+pub(crate) mod readiness;
 pub mod restore;
 pub mod roles;
 pub mod save;
 mod save_plan;
 mod save_port;
 pub mod sessions;
+mod tenant_data;
 mod tenants;
 
 use std::future::Future;
@@ -61,6 +65,7 @@ use crate::catalogue::namespaces::Namespaces;
 use crate::clients::Clients;
 use crate::clients::connection::{ClientHello, Via};
 use crate::clients::memory::CallMemory;
+use crate::clocks::ClockWatch;
 use crate::cluster::ClusterMember;
 use crate::config::Config;
 use crate::config::limits::LimitsSection;
@@ -148,6 +153,8 @@ pub(crate) struct Api {
     pub nodes_api: NodesApi,
     pub members_api: Arc<members::MembersApi>,
     pub inspect_api: Arc<InspectApi>,
+    pub clock_watch: Arc<ClockWatch>,
+    pub mobile_clients: departure::MobileClients,
 }
 
 /// The keys of one call, after their check.
@@ -180,6 +187,9 @@ impl Api {
         let deadline = Instant::now() + context.deadline.unwrap_or(default).min(max);
         let caller = Caller { instance: hello.instance, tenant: hello.tenant };
         let ClientHello { role, is_node, is_untied, via, .. } = *hello;
+        if is_untied {
+            self.mobile_clients.note();
+        }
         Ok(ApiCall {
             caller,
             role,

@@ -28,6 +28,13 @@ pub(crate) struct NodesApi {
     pub members_api: Arc<MembersApi>,
 }
 
+/// What single nodes report, each with the number of its node.
+#[derive(Default)]
+struct Findings {
+    problems: Vec<(u64, v1::Problem)>,
+    warnings: Vec<(u64, v1::Problem)>,
+}
+
 impl NodesApi {
     /// Returns the nodes of the cluster, and asks them for their figures only on request.
     pub async fn list_nodes(&self, call: &ApiCall, request: v1::ListNodesRequest) -> Result<v1::ListNodesReply> {
@@ -41,7 +48,7 @@ impl NodesApi {
     /// Returns the nodes of the cluster, as this one sees them.
     async fn known_nodes(&self) -> Result<Vec<v1::NodeInfo>> {
         let Some(cluster) = &self.cluster else { return Ok(Vec::new()) };
-        let is_removed = self.inspect_api.is_removed();
+        let is_removed = self.inspect_api.readiness.is_removed();
         let group = self.sessions.group.consensus();
         let (members, leader) = (group.members().await?, group.leader());
         let info = |record: &MemberRecord| {
@@ -70,10 +77,11 @@ impl NodesApi {
         Ok(self.catalogue.members().borrow().iter().map(info).collect())
     }
 
-    /// Asks all present nodes at once, and fills in their usage or marks them as unreachable. Returns the problems that only one of
-    /// the other nodes knows of, each with that node.
-    async fn ask_nodes(&self, call: &ApiCall, nodes: &mut [v1::NodeInfo]) -> Vec<(u64, v1::Problem)> {
-        let Some(cluster) = &self.cluster else { return Vec::new() };
+    /// Asks all present nodes at once, and fills in their usage or marks them as unreachable. Returns what only one of the
+    /// other nodes knows of.
+    async fn ask_nodes(&self, call: &ApiCall, nodes: &mut [v1::NodeInfo]) -> Findings {
+        let mut findings = Findings::default();
+        let Some(cluster) = &self.cluster else { return findings };
         // A node that hangs must not use up the time for the reply.
         let limit = call.deadline.saturating_duration_since(Instant::now()) / 3;
         let asking = nodes.iter().map(async |node| match node {
@@ -82,7 +90,6 @@ impl NodesApi {
             _ => cluster.connections.brief_status_of(MemberId(node.node), limit).await,
         });
         let statuses = futures_util::future::join_all(asking).await;
-        let mut problems = Vec::new();
         for (node, status) in nodes.iter_mut().zip(statuses).filter(|(node, _)| is_present(node)) {
             // A node that was restored does not serve until it has heard of that.
             let Some(status) = status.filter(|status| status.state != "removed") else {
@@ -90,9 +97,10 @@ impl NodesApi {
                 continue;
             };
             node.usage = Some(usage::usage_of(&status));
-            problems.extend(status.session_problems.into_iter().map(|found| (node.node, found)));
+            findings.problems.extend(status.session_problems.into_iter().map(|found| (node.node, found)));
+            findings.warnings.extend(status.node_warnings.into_iter().map(|found| (node.node, found)));
         }
-        problems
+        findings
     }
 
     /// Returns the state of one node, which is asked for it.
@@ -136,10 +144,15 @@ impl NodesApi {
             let list = if is_full_quota(&found) { &mut warnings } else { &mut problems };
             list.push(found);
         }
-        for (node, found) in of_others {
+        let split_blocks = cluster.split_blocks.warning().map(|found| (cluster.connections.member().0, found));
+        for (node, found) in split_blocks.into_iter().chain(of_others.warnings) {
+            warnings.push(problem(format!("node {node}: {}", found.problem), found.next_step));
+        }
+        for (node, found) in of_others.problems {
             let list = if is_full_quota(&found) { &mut warnings } else { &mut problems };
             list.push(problem(format!("node {node}: {}", found.problem), found.next_step));
         }
+        warnings.extend(self.inspect_api.clock_watch.warnings());
         // The count relies on heartbeats, so it includes the copies on a node that has only just failed.
         let has_just_failed =
             |node: &&v1::NodeInfo| node.state == "unreachable" && cluster.connections.answers(MemberId(node.node));

@@ -514,6 +514,7 @@ impl SessionApi {
             uid: s.uid,
             revision: s.revision().to_string(),
             replicas: s.complete_replicas().map(|node| node.0).collect(),
+            expires_in_ms: s.expires_ms().map_or(0, |ms| ms.saturating_sub(now_ms).clamp(1, s.ttl_ms)),
             ..properties_to_proto(handle, ArchivedSession::of(&name.id, s), now_ms)
         }
     }

@@ -19,7 +19,6 @@ use kvkeep_core::{
     Rule, TenantId,
 };
 use kvkeep_lifecycle::{ClusterLog, DurableSpace, LifecycleEvent, NodeHost, SessionBlocks};
-use kvkeep_store::clock::Clock;
 use kvkeep_store::lookup::Lookup;
 use kvkeep_store::{BlockStore, Caller};
 use parking_lot::RwLockReadGuard;
@@ -204,7 +203,6 @@ impl SessionBlocks for NodePorts {
             from_block,
             keys,
             tokens: Vec::from_iter(tokens),
-            may_be_elsewhere: false,
             edit: None,
         };
         self.sessions.append_session(Caller::node(namespace.tenant), &append).await.map(drop)
@@ -263,10 +261,6 @@ impl SessionBlocks for NodePorts {
 }
 
 impl NodeHost for NodePorts {
-    fn unix_ms(&self) -> u64 {
-        Clock::unix_ms()
-    }
-
     fn steady_ms(&self) -> u64 {
         self.blocks.clock.steady_unix_ms()
     }

@@ -22,7 +22,6 @@ use kvkeep_core::reserved_names::RETIRED_WEIGHTS;
 use kvkeep_core::session::{SessionChange, SessionCommand, SessionCut, SessionName, SessionRevision};
 use kvkeep_core::{Error, ErrorKind, Handle, NamespaceId, Result, TenantId};
 use kvkeep_lifecycle::{DroppedBlocks, Intent, Lifecycle, Ports, branches};
-use kvkeep_store::clock::Clock;
 use kvkeep_store::{BlockStore, Caller};
 
 use crate::catalogue::namespaces::Namespaces;
@@ -234,7 +233,7 @@ impl Removals {
                 .change(&last.next(
                     caller.tenant,
                     handle,
-                    newest_ms.max(Clock::unix_ms()),
+                    newest_ms.max(self.blocks.clock.steady_unix_ms()),
                     rand::random::<u64>().max(1),
                 ))
                 .await?;

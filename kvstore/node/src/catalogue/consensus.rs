@@ -344,9 +344,13 @@ impl ConsensusGroup {
 
     /// Returns whether this node is the only voter.
     pub(crate) fn is_alone(&self) -> Result<bool> {
+        Ok(self.members_blocking()?.iter().all(|member| !member.votes || member.node == self.handle.node()))
+    }
+
+    /// As [`Self::members`]. Blocks.
+    pub(crate) fn members_blocking(&self) -> Result<Vec<Member>> {
         let asked = self.handle.members().map_err(|e| raft_error(&e))?;
-        let members = asked.queued().ok_or_else(busy)?.wait().map_err(|e| raft_error(&e))?;
-        Ok(members.iter().all(|member| !member.votes || member.node == self.handle.node()))
+        asked.queued().ok_or_else(busy)?.wait().map_err(|e| raft_error(&e))
     }
 
     /// Waits until all commands that were acknowledged before are applied.

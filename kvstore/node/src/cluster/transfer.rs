@@ -216,7 +216,7 @@ pub(crate) fn stored_part(blocks: &BlockStore, meta: &PartMeta) -> v1::StoredPar
         Lifetime::NEVER => 0,
         // Only sessions keep the block.
         0 => SESSION_COPY_MS,
-        ends_ms => ends_ms.saturating_sub(blocks.clock.steady_unix_ms()).max(1),
+        ends_ms => ends_ms.saturating_sub(blocks.clock.block_unix_ms()).max(1),
     };
     v1::StoredPart {
         key: Bytes::copy_from_slice(meta.key.as_bytes()),

@@ -21,6 +21,7 @@ use kvkeep_core::{Digest, Durability, ErrorKind, Handle, Result, RetainedBy, Ten
 use kvkeep_store::{BlockStore, SLICE_KEYS};
 
 use super::group::SessionGroup;
+use super::removed_blocks::is_record;
 use super::token_blocks::{HAND_OVER_MS, part_of};
 use crate::tasks::spawn_walk;
 use kvkeep_lifecycle::branches;
@@ -166,7 +167,7 @@ impl Erasures {
             let table = self.group.stored();
             table
                 .iter()
-                .filter(|(name, _)| erased_uid(name).is_none())
+                .filter(|(name, _)| erased_uid(name).is_none() && !is_record(name))
                 .map(|(_, session)| Arc::clone(session))
                 .collect()
         };
@@ -192,9 +193,8 @@ impl Erasures {
             blocks.views.all().iter().map(|namespace| namespace.handle()).filter(has_copies).collect();
         let stays = |digest: &Digest| {
             let promised = blocks.inventory.promised(&part_of(*digest));
-            promised.is_some_and(|promised| {
-                promised.promise.lifetime.ends_ms > blocks.clock.steady_unix_ms() + HAND_OVER_MS
-            })
+            promised
+                .is_some_and(|promised| promised.promise.lifetime.ends_ms > blocks.clock.block_unix_ms() + HAND_OVER_MS)
         };
         let mut cursor = (!handles.is_empty()).then_some(0);
         while let Some(at) = cursor {

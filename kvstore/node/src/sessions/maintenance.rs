@@ -12,6 +12,7 @@ use kvkeep_core::session::{SessionCommand, SessionName, SessionOutcome, SessionR
 use kvkeep_lifecycle::OutdatedCopies;
 
 use super::Sessions;
+use super::redating::Redating;
 
 /// Maximum number of expired sessions that one command deletes.
 const EXPIRE_MOST: u32 = 256;
@@ -42,12 +43,13 @@ impl Sessions {
         let first = if self.erasures.due().is_empty() { every } else { Duration::ZERO };
         let mut next_gc = tokio::time::Instant::now() + first;
         let mut has_resumed = false;
+        let mut redating = Redating::new(&self.group, &self.edits, &self.blocks.clock);
         while self.replicas.pause(EXPIRE_EVERY).await {
             self.hints.prefetch_due().await;
             self.pins.keep_within_shares().await;
             // The order matters: the records of unfinished expiries expire too.
             has_resumed = self.group.consensus().leads() && (has_resumed || expiry.resume().await.is_ok());
-            if has_resumed && let Err(error) = self.expire_sessions(&*expiry).await {
+            if has_resumed && let Err(error) = self.expire_sessions(&*expiry, &mut redating).await {
                 tracing::warn!(%error, "cannot delete expired sessions");
             }
             if tokio::time::Instant::now() >= next_gc {
@@ -101,8 +103,11 @@ impl Sessions {
     }
 
     /// Deletes expired sessions, if this node leads the group.
-    async fn expire_sessions(&self, expiry: &dyn SessionExpiry) -> Result<()> {
+    async fn expire_sessions(&self, expiry: &dyn SessionExpiry, redating: &mut Redating<'_>) -> Result<()> {
         let due_ms = expiry.passed_ms();
+        if !redating.prepare_expiry(due_ms).await? {
+            return Ok(());
+        }
         while self.group.led().is_some_and(|sessions| sessions.any_due(due_ms)) {
             let revisions = self.before_expiry(due_ms).await?;
             let SessionOutcome::Expired(names) =

@@ -7,7 +7,7 @@
 //! garbage collection  mark the blocks of all sessions -> release blocks without a mark that only sessions needed
 //! ```
 //! Read `machine` (the state machine) and `group` (requests to it) first. [`Sessions`] opens, changes and drops sessions (`lifecycle`,
-//! `append`, `manifest`), also in the background (`maintenance`, `orphans`). It has these parts:
+//! `append`, `manifest`), also in the background (`maintenance`, `redating`, `orphans`). It has these parts:
 //!
 //! | part | files | job |
 //! |---|---|---|
@@ -15,10 +15,11 @@
 //! | `Replicas` | `replicate`, `gc` | the durable blocks on this node and on others |
 //! | `SessionEdits` | `edits` | prepares changes that depend on a revision |
 //! | `Erasures` | `erasures` | removes the cached blocks of deleted sessions |
+//! | `RemovedBlocks` | `removed_blocks` | remembers the blocks of durable sessions that clients have removed |
 //! | `ImplicitSessions` | `implicit` | limits the sessions that nobody asked to keep |
 //! | `Pins` | `pins` | keeps blocks in a tier |
 //! | `SessionHints` | `priority`, `due`, `prompts` | tells the eviction policy what to expect |
-//! | `SessionChecks` | `health`, `fsck`, `repair_rate` | finds promises that are not kept |
+//! | `SessionChecks` | `health`, `fsck`, `repair_rate`, `tenant_harm` | finds promises that are not kept |
 //!
 //! deletion also concerns the archive, so it is in `archive::Removals`.
 //!
@@ -47,8 +48,11 @@ mod pins;
 mod priority;
 pub(crate) mod private;
 mod prompts;
+mod redating;
+mod removed_blocks;
 mod repair_rate;
 mod replicate;
+mod tenant_harm;
 mod token_blocks;
 
 use std::sync::Arc;

@@ -71,7 +71,7 @@ impl TextBlock {
             version: blocks.new_version(),
             durability: Durability::Cached,
             retained_by: RetainedBy::Caller,
-            lifetime: Lifetime::until(blocks.clock.steady_unix_ms() + HAND_OVER_MS),
+            lifetime: Lifetime::until(blocks.clock.block_unix_ms() + HAND_OVER_MS),
             index: 0,
             parent: None,
             len,

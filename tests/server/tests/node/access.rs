@@ -87,6 +87,7 @@ const ROLES: [(Role, &[&str]); 3] = [
             "Admin/RestoreNode",
             "Admin/ShowNode",
             "Admin/ClusterStatus",
+            "Admin/ConfirmClock",
             "Admin/CheckRdma",
             "Admin/ListTenants",
             "Admin/SetTenantQuota",

@@ -175,7 +175,7 @@ fn meta(blocks: &BlockStore, part: &WantedPart, tenant: TenantId, reply: &v1::Ge
     let stored = reply.stored.as_ref()?;
     let lifetime = match stored.expires_in_ms {
         0 => Lifetime::FOREVER,
-        left => Lifetime::until(blocks.clock.steady_unix_ms() + left),
+        left => Lifetime::until(blocks.clock.block_unix_ms() + left),
     };
     Some(PartMeta {
         id: part.id,

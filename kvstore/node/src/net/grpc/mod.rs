@@ -290,6 +290,7 @@ service! {
     list_nodes(ListNodesRequest) -> ListNodesReply = list_nodes in nodes_api;
     remove_node(RemoveNodeRequest) -> RemoveNodeReply = remove_node in members_api;
     restore_node(RestoreNodeRequest) -> RestoreNodeReply = restore_node in members_api;
+    confirm_clock(ConfirmClockRequest) -> ConfirmClockReply = confirm_clock in clock_watch;
     drain_node(DrainNodeRequest) -> DrainNodeReply = drain_node in members_api;
     show_node(ShowNodeRequest) -> ShowNodeReply = show_node in nodes_api;
     cluster_status(ClusterStatusRequest) -> ClusterStatusReply = cluster_status in nodes_api;

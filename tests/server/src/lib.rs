@@ -11,6 +11,7 @@
 //! Tests with random numbers take their seed from [`seed`] and print it. With the same seed they can be repeated.
 
 pub mod blocks;
+pub mod clocks;
 pub mod cluster;
 pub mod collector;
 pub mod drives;

@@ -31,6 +31,7 @@ mod bad_input;
 mod block_wire;
 mod capacity;
 mod clients_die;
+mod clocks;
 mod compression;
 mod damage;
 mod drives;

@@ -83,6 +83,8 @@ token create other --file tokens
 token list --file tokens
 token hash --file tokens
 node drain 2 --cancel
+node confirm-clock --dry-run
+node confirm-clock --yes
 node show b
 """
 # These follow the gateway's tour, which needs what they destroy.

@@ -116,6 +116,9 @@ impl Servers {
             Err(error) => return index == self.choice().index && !error.is_unreachable(),
         };
         self.clusters.saw(index, &hello);
+        if hello.is_out_of_service {
+            return false;
+        }
         let mut cluster = self.cluster.lock();
         if index != self.choice().index {
             return hello.cluster_id != 0 && cluster.is_none_or(|id| id == hello.cluster_id);

@@ -107,8 +107,9 @@ impl Cluster {
     pub(crate) async fn read_control(&self, hello: &v1::NodeHello, mut frames: FrameReader) -> io::Result<()> {
         let node = self.node(MemberId(hello.node)).ok_or_else(|| io::Error::other("the sender has no address"))?;
         let witness = &self.identity.witness;
-        let _open = OpenStart { witness, node: node.id, start: hello.start };
         witness.heard(node.id, hello.start, hello.mark, &[])?;
+        node.starts.lock().push(hello.start);
+        let _open = OpenStart { witness, node: &node, start: hello.start };
         // The first heartbeat begins the list. After a pause, this node also accepts connections that the sender has given up.
         let mut list = None;
         frames.timeout = Some(CONTROL_TIMEOUT);
@@ -245,16 +246,22 @@ impl Cluster {
     }
 }
 
-/// Tells the witness when a control connection ends.
+/// Forgets the start of a node when its control connection ends.
 struct OpenStart<'a> {
     witness: &'a Witness,
-    node: MemberId,
+    node: &'a RemoteNode,
     start: u32,
 }
 
 impl Drop for OpenStart<'_> {
     fn drop(&mut self) {
-        self.witness.disconnected(self.node, self.start);
+        let mut starts = self.node.starts.lock();
+        if let Some(at) = starts.iter().position(|start| *start == self.start) {
+            starts.swap_remove(at);
+        }
+        if !starts.contains(&self.start) {
+            self.witness.disconnected(self.node.id, self.start);
+        }
     }
 }
 

@@ -147,6 +147,8 @@ struct RemoteNode {
     transfers: Transfers,
     links: PeerLinks,
     policy: Mutex<PolicyMail>,
+    /// The numbers of its starts whose control connections are open.
+    starts: Mutex<Vec<u32>>,
     /// Why it refuses this node, or this node does not trust it.
     refusal: Mutex<Option<String>>,
     /// It can apply the commands of the catalogue up to this version, as far as it has announced that.
@@ -295,6 +297,7 @@ impl Cluster {
             transfers: Transfers::default(),
             links: PeerLinks::default(),
             policy: Mutex::default(),
+            starts: Mutex::default(),
             refusal: Mutex::default(),
             catalogue_version: AtomicU32::new(FIRST_CLUSTER_VERSION),
             catalogue_index: AtomicU64::new(0),

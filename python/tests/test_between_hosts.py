@@ -18,6 +18,7 @@ def rdma_checks(node):
 
 
 def status_text(node):
+    node.wait_until_ready()
     command = [program("kvkeepctl"), "--endpoint", node.endpoint, "status"]
     return " ".join(subprocess.check_output(command, text=True, env=clean_environment()).split())
 

@@ -12,6 +12,7 @@ from typing import Any, Self
 
 from .kvkeepd import Kvkeepd
 from .process import own_host
+from .waiting import eventually
 
 FIRST_PORT = 17100
 """Below the ports that the kernel gives to outgoing connections."""
@@ -39,6 +40,15 @@ class Node(Kvkeepd):
         lines = [f"{name} = {json.dumps(value)}\n" for name, value in self._settings.items() if value is not None]
         file.write_text("".join(lines))
         return super().start("--config", file, *flags, wait=wait)
+
+    def ctl(self, *words: object, check: bool = True) -> Any:
+        """`status` succeeds only on a node that is ready, so it waits for that."""
+        if check and words == ("status",):
+            self.wait_until_ready()
+        return super().ctl(*words, check=check)
+
+    def wait_until_ready(self) -> None:
+        eventually(lambda: self.run_ctl("status").returncode == 0, 120, f"{self.name} is ready")
 
     def status(self) -> dict[str, Any]:
         """Returns the result of `cluster status`, which is empty if the node does not answer."""

@@ -76,6 +76,8 @@ pub struct NodeStatus {
     pub pools: bool,
     /// `None`: it accepts no new blocks of others.
     pub eviction_cost: Option<EvictionCost>,
+    /// The bytes that its repair has copied since its start.
+    pub repaired_bytes: u64,
     /// It is about to stop.
     pub stopping: bool,
     /// Time since its start. `None`: its release does not report that.

@@ -4,6 +4,7 @@
 //! bind the TCP ports: calls fail with `unavailable` -> the node opens -> bind the Unix socket: calls are served -> drain
 //! ```
 //! While a node of a cluster drains, another node takes over the leadership of its raft groups. So the others need no election.
+//! The port for other nodes closes last, because appends read their blocks through it.
 //!
 //! The ports come first so that clients can tell a starting node from an unreachable one, even if a failed start occupies them
 //! for a moment. The socket comes last, because programs use a private server as soon as it appears. It serves both protocols,
@@ -34,11 +35,13 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
 use crate::api::Api;
+use crate::api::departure::linger;
 use crate::api::hello::Endpoints;
 use crate::clients::connection::Instances;
 use crate::cluster::Cluster;
@@ -59,7 +62,7 @@ const KEEPALIVE_EVERY: Duration = Duration::from_secs(10);
 const UNIX_KEEPALIVE_EVERY: Duration = Duration::from_secs(60);
 /// Maximum number of accepted connections that wait for the gRPC server.
 const GRPC_BACKLOG: usize = 64;
-/// Time between two checks whether the node was removed from its cluster, or restored.
+/// Time between two checks whether the node is ready.
 const READINESS_POLL: Duration = Duration::from_millis(500);
 
 /// The TCP ports of a node that is not open yet. All calls fail with `unavailable`.
@@ -70,9 +73,37 @@ pub struct Starting {
     gate: Arc<OnceLock<Gate>>,
     acceptor: Acceptor,
     servers: Servers,
+    node_port: NodePort,
 }
 
 type Servers = JoinSet<()>;
+
+/// The port for other nodes, which stays open after those for clients have closed.
+struct NodePort {
+    acceptor: Acceptor,
+    server: Servers,
+}
+
+impl NodePort {
+    fn beside(clients: &Acceptor) -> Self {
+        let acceptor = Acceptor { stop: CancellationToken::new(), served: TaskTracker::new(), ..clients.clone() };
+        Self { acceptor, server: JoinSet::new() }
+    }
+
+    /// Accepts no more calls, and waits for the running ones.
+    async fn close(&mut self) {
+        self.acceptor.stop.cancel();
+        self.acceptor.served.close();
+        while self.server.join_next().await.is_some() {}
+        self.acceptor.served.wait().await;
+    }
+}
+
+impl Drop for NodePort {
+    fn drop(&mut self) {
+        self.acceptor.stop.cancel();
+    }
+}
 
 /// Binds the TCP ports of the configuration. They are served until `stop` is cancelled.
 pub(crate) async fn bind(
@@ -92,13 +123,14 @@ pub(crate) async fn bind(
     let tls = certificate.map(ServerCertificate::acceptor).transpose()?;
     let tls = if config.listen.plain_blocks { tls.as_ref().map(kvkeep_wire::plain_blocks::allow) } else { tls };
     let acceptor = Acceptor::new(instances, stop);
-    let mut ports = Starting { grpc, block_port, gate: Arc::default(), acceptor, servers: JoinSet::new() };
+    let node_port = NodePort::beside(&acceptor);
+    let mut ports = Starting { grpc, block_port, gate: Arc::default(), acceptor, servers: JoinSet::new(), node_port };
     if let Some(listener) = block {
         ports.servers.spawn(ports.acceptor.clone().blocks(listener, tls.clone()).boxed());
     }
     if let (Some(address), Some(cluster)) = (config.listen.nodes, cluster) {
         let listener = listen(address, "--nodes-listen").await?;
-        ports.servers.spawn(nodes::serve(cluster, listener, tls, ports.acceptor.clone()).boxed());
+        ports.node_port.server.spawn(nodes::serve(cluster, listener, tls, ports.node_port.acceptor.clone()).boxed());
     }
     match (tcp, certificate) {
         (None, _) => {}
@@ -163,6 +195,7 @@ impl Starting {
             reported,
             acceptor: self.acceptor,
             servers: self.servers,
+            node_port: self.node_port,
             _socket_file: socket_file,
         })
     }
@@ -190,7 +223,7 @@ fn routes(node: &Arc<Node>) -> anyhow::Result<Routes> {
 }
 
 fn readiness(node: &Node) -> ServingStatus {
-    if node.api.inspect_api.is_removed() { ServingStatus::NotServing } else { ServingStatus::Serving }
+    node.api.inspect_api.readiness.obstacle().map_or(ServingStatus::Serving, |_| ServingStatus::NotServing)
 }
 
 /// Keeps the health checks up to date. It reports only changes, because each report reaches all who watch.
@@ -271,6 +304,7 @@ pub struct Bound {
     reported: ServingStatus,
     acceptor: Acceptor,
     servers: Servers,
+    node_port: NodePort,
     /// Dropping this removes the file of the socket.
     _socket_file: Option<SocketFile>,
 }
@@ -280,8 +314,10 @@ impl Bound {
     pub async fn serve(mut self) -> anyhow::Result<()> {
         let Acceptor { stop, served, .. } = self.acceptor;
         let ended = async {
-            while let Some(result) = self.servers.join_next().await {
-                result?;
+            for servers in [&mut self.servers, &mut self.node_port.server] {
+                while let Some(result) = servers.join_next().await {
+                    result?;
+                }
             }
             anyhow::Ok(())
         };
@@ -292,7 +328,8 @@ impl Bound {
             result = ended => return result,
             never = follow_readiness(&self.node, &self.health, self.reported) => match never {},
         }
-        let limit = self.node.begin_stop() + self.node.config.shutdown.calls();
+        let began = self.node.begin_stop();
+        let limit = began + self.node.config.shutdown.calls();
         report_health(&self.health, ServingStatus::NotServing).await;
         // This ends the streams of watchers, which have no end of their own. Other calls get some time to end.
         self.node.blocks.stopping().cancel();
@@ -300,6 +337,8 @@ impl Bound {
         let drained = async {
             while self.servers.join_next().await.is_some() {}
             served.wait().await;
+            linger(&self.node.api, (began + self.node.config.shutdown.failover()).into()).await;
+            self.node_port.close().await;
         };
         // Running calls may need a leader, so both happen at the same time.
         let (drained, ()) = tokio::join!(tokio::time::timeout_at(limit.into(), drained), self.node.hand_over());

@@ -43,6 +43,7 @@ pub async fn run(server: &Server) -> Outcome {
         benefit: benefit,
         next_step: next_step(&benefit, &namespaces, &server.client.config().endpoint).filter(|_| s.state != "removed"),
         state,
+        ready: s.state != "removed" && s.not_ready.is_none(),
         warnings,
         tiers: show::list(&stats.tiers, show::tier_stats),
         node,
@@ -77,7 +78,10 @@ pub async fn run(server: &Server) -> Outcome {
             cluster::removal(&server.client.admin().nodes(&server.call).await.unwrap_or_default());
         return Err(Failure::failed(format!("NOT READY: {problem}")).advise(next_step));
     }
-    Ok(())
+    match s.not_ready {
+        Some(found) => Err(Failure::failed(format!("NOT READY: {}", found.problem)).advise(found.next_step)),
+        None => Ok(()),
+    }
 }
 
 /// Returns the tokens that were looked up, found and loaded since the start of the server, and the time that this saved.
@@ -221,8 +225,18 @@ fn text(status: &Value) -> String {
         text += &format!("{}\n", plan_text(plan));
     }
 
-    let above =
-        ["plan", "benefit", "next_step", "state", "warnings", "tiers", "transports", "blocks_over_tcp", "uptime_ms"];
+    let above = [
+        "plan",
+        "benefit",
+        "next_step",
+        "state",
+        "ready",
+        "warnings",
+        "tiers",
+        "transports",
+        "blocks_over_tcp",
+        "uptime_ms",
+    ];
     let details = status.as_object().into_iter().flatten().filter(|(name, _)| !above.contains(&name.as_str()));
     text + &crate::output::text(&details.map(|(name, value)| (name.clone(), value.clone())).collect())
 }

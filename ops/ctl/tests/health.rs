@@ -37,6 +37,10 @@ fn assert_says(node: &Node, command: &str, code: i32, text: &str) {
     assert!(output.0 == code && output.1.contains(text), "{command}: {}\n{}", output.0, output.1);
 }
 
+fn wait_until_ready(node: &Node) {
+    wait_for(node, "--json status", r#""ready":true"#);
+}
+
 /// Stores the durable session `chat`.
 async fn store_session(node: &Node) -> Namespace {
     let ns = namespace(&node.client().await, &layouts::plain(BYTES as u64)).await;
@@ -56,7 +60,7 @@ async fn a_server_reports_a_session_that_has_lost_a_block_or_its_disk() {
     assert_says(&node, "fsck", 0, "OK");
     let second = &payload::prefix(1, 4)[1..2];
     ns.remove(second, &Call::default()).await.unwrap();
-    assert_says(&node, "status", 0, "1 session has lost blocks or token ids");
+    assert_says(&node, "status", 0, "tenant default: 1 durable session lacks blocks that a client has removed");
     assert_says(&node, "fsck", 4, "missing_blocks=1");
     store(&ns, second, BYTES, Durability::Cached).await;
     assert_eq!(wait_for(&node, "fsck", "OK: "), 0, "an engine has computed the block again");
@@ -98,6 +102,7 @@ async fn the_only_holder_of_a_session_is_not_removed_by_accident_and_its_loss_is
     let mut cluster = Cluster::start(3, Options { cluster: "copies = 1".into(), ..Options::default() });
     cluster.wait_for_voters(&[1, 2, 3]).await;
     store_session(&cluster.nodes[2]).await;
+    wait_until_ready(&cluster.nodes[0]);
     cluster.nodes[2].kill();
     let first = &cluster.nodes[0];
     let away = "1 session has its only complete copies on the nodes 3";
@@ -133,6 +138,7 @@ async fn a_node_names_the_holders_of_a_session_that_it_does_not_store_and_export
 async fn too_few_copies_and_different_settings_are_reported() {
     let mut cluster = Cluster::start(1, Options::default());
     store_session(&cluster.nodes[0]).await;
+    wait_until_ready(&cluster.nodes[0]);
     let short = "1 durable session has fewer than 2 copies";
     assert_eq!(wait_for(&cluster.nodes[0], "fsck", short), 1);
     assert_says(&cluster.nodes[0], "status", 0, short);
@@ -216,9 +222,34 @@ async fn a_first_node_that_has_lost_its_data_folder_does_not_call_its_new_cluste
     std::fs::remove_dir_all(first.data_dir()).unwrap();
     first.options_mut().arguments.extend(join);
     first.restart();
-    wait_for(first, "cluster status", "remove it: `kvkeep node remove 1`");
     assert_says(first, "node remove 1 --yes", 0, "");
     assert_eq!(wait_for(first, "cluster status", "OK: "), 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_drain_fails_if_too_few_nodes_remain_for_the_copies() {
+    let cluster = Cluster::start(2, Options::default());
+    cluster.wait_for_voters(&[1, 2]).await;
+    let first = &cluster.nodes[0];
+    store_session(first).await;
+    assert_says(
+        first,
+        "node drain 2",
+        1,
+        "node 2 keeps 1 session, because each needs 2 copies and only 1 other node stays",
+    );
+    assert_says(first, "node remove 2 --yes", 0, "");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn status_fails_until_a_node_that_has_started_reaches_a_majority() {
+    let mut cluster = Cluster::start(2, Options::default());
+    cluster.wait_for_voters(&[1, 2]).await;
+    cluster.nodes.iter_mut().for_each(Node::kill);
+    cluster.nodes[0].restart();
+    assert_says(&cluster.nodes[0], "status", 1, "NOT READY: this node has not reached a majority");
+    cluster.nodes[1].restart();
+    assert_eq!(wait_for(&cluster.nodes[0], "--json status", r#""ready":true"#), 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -39,6 +39,7 @@ struct CircuitState {
     pause: Option<(Instant, Duration)>,
     /// Start of the call that tests the server.
     test_started: Option<Instant>,
+    opened_at: Option<Instant>,
     opened: u64,
     refused: u64,
 }
@@ -81,6 +82,7 @@ impl Breaker {
         let pause = match state.pause {
             None => {
                 state.opened += 1;
+                state.opened_at = Some(now);
                 FIRST_PAUSE
             }
             // Calls that were sent before the breaker opened do not extend the pause.
@@ -89,6 +91,12 @@ impl Breaker {
         };
         state.pause = Some((now + pause, pause));
         state.test_started = None;
+    }
+
+    /// Returns the time since the breaker opened, or zero if it is closed.
+    pub(crate) fn open_for(&self, now: Instant) -> Duration {
+        let state = self.0.lock();
+        state.pause.and(state.opened_at).map_or(Duration::ZERO, |opened_at| now.duration_since(opened_at))
     }
 
     pub(crate) fn state(&self) -> BreakerState {

@@ -97,6 +97,8 @@ impl PutProgress {
     ) -> Result<()> {
         match step {
             Ok((_, outcomes)) if self.must_repeat(&outcomes) && tries.left("put").is_ok() => self.renewals -= 1,
+            // The reservations of one server mean nothing to the next.
+            Ok((_, outcomes)) if outcomes.iter().any(has_expired) && tries.has_moved() => {}
             Ok((granted, outcomes)) => match self.reason_to_wait(&outcomes) {
                 None => self.advance(granted, outcomes),
                 Some((_, pause)) if tries.left("put").is_ok_and(|left| may_pause(pause, left, tries.time_limit)) => {
@@ -105,6 +107,9 @@ impl PutProgress {
                 Some((error, _)) => self.refuse_rest(error.clone()),
             },
             Err(error) => {
+                if tries.awaits_failover(&error).await {
+                    return Ok(());
+                }
                 let Err(error) = tries.retry(error, Safety::Repeatable).await else { return Ok(()) };
                 if self.left.start == self.first_block {
                     tries.shared.miss(error.clone())?;

@@ -2,7 +2,11 @@
 //!
 //! The catalogue lists the members. [`admit`], [`drain`], [`removal`] and [`restore`] change that list, and the leader of each
 //! raft group follows it in the steps of [`voters`]. Both levels judge by the nodes that answer, because a node can fail between them.
+//!
+//! A node that returns takes the place of its [`predecessors`], and waits for its [`readiness`].
 
+pub mod predecessors;
+pub mod readiness;
 pub mod removal;
 pub mod voters;
 
@@ -10,7 +14,6 @@ use std::future::Future;
 use std::time::Duration;
 
 use kvkeep_core::catalogue::{CatalogueCommand, CatalogueOutcome, MemberRecord};
-use kvkeep_core::session::Session;
 use kvkeep_core::{Error, ErrorKind, MemberId, Result};
 
 use crate::sessions::{Members, NamedSessions, ReplicaNode};
@@ -115,7 +118,7 @@ pub async fn admit(
             outcome => outcome?,
         };
     match outcome {
-        CatalogueOutcome::Member(new) => Ok(new),
+        CatalogueOutcome::Member(new) => predecessors::drain_for(log, new, name, address).await.map(|()| new),
         _ => Err(Error::new(ErrorKind::Conflict, "the catalogue returned an unexpected outcome")),
     }
 }
@@ -130,20 +133,14 @@ async fn longest_gone(log: &impl MemberLog, gone_after: Duration) -> Result<Opti
     Ok(gone.iter().map(|member| member.node).find(|node| log.sessions_on(*node).is_empty()))
 }
 
-/// Begins or ends the drain of a node, and returns the number of its sessions that other nodes must still take over. If fewer than
-/// `copies` nodes stay, it keeps its sessions, and the drain ends when all of these nodes have them too.
+/// Begins or ends the drain of a node, and returns the number of its sessions that other nodes must still take over.
 ///
 /// # Errors
 /// Errors of the catalogue.
-pub async fn drain(log: &impl MemberLog, member: MemberId, draining: bool, copies: usize) -> Result<u64> {
+pub async fn drain(log: &impl MemberLog, member: MemberId, draining: bool) -> Result<u64> {
     log.catch_up().await?;
     log.change(CatalogueCommand::DrainMember { member, draining }).await?;
-    let staying: Vec<_> = members(log).with_disks().copied().collect();
-    let are_too_few = draining && (1..copies).contains(&staying.len());
-    let is_everywhere = |session: &Session| {
-        staying.iter().all(|other| other.is_verified() && session.complete_replicas().any(|node| node == other.node))
-    };
-    Ok(log.sessions_on(member).iter().filter(|(_, session)| !(are_too_few && is_everywhere(session))).count() as u64)
+    Ok(log.sessions_on(member).len() as u64)
 }
 
 /// Undoes the removal of a node. Its replicas count again unless they were replaced, and it begins without a vote.

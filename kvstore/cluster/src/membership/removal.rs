@@ -12,11 +12,11 @@ use crate::peer_health::SILENT_AFTER;
 use crate::sessions::{Members, ReplicaNode};
 
 /// Time between two looks at the heartbeats, or at the raft groups.
-const POLL: Duration = Duration::from_millis(50);
+pub(super) const POLL: Duration = Duration::from_millis(50);
 /// Longest wait for nodes that are starting. It includes an election.
 const MAX_WAIT: Duration = Duration::from_secs(5);
 /// A heartbeat that arrives within this time proves nothing, because it may have been on its way when its sender failed.
-const IN_FLIGHT: Duration = Duration::from_millis(500);
+pub(super) const IN_FLIGHT: Duration = Duration::from_millis(500);
 /// A removal is judged again if another one was faster, up to this many times.
 const MAX_ATTEMPTS: usize = 8;
 
@@ -118,11 +118,11 @@ impl<L: MemberLog, P: Fn(&SessionName, &Session) -> bool + Sync> Removal<'_, L, 
         }
         let must_drain = !force && self.could_get_last_copy().await?;
         if must_drain {
-            drain(log, node, true, self.copies).await?;
+            drain(log, node, true).await?;
         }
         let outcome = self.judge_and_commit(force).await;
         if must_drain && outcome.as_ref().is_err_and(|error| error.kind() == ErrorKind::Conflict) {
-            drain(log, node, false, self.copies).await?;
+            drain(log, node, false).await?;
         }
         outcome
     }

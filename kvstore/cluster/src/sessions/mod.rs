@@ -73,6 +73,9 @@ pub trait SessionLog: Send + Sync + 'static {
     /// The next sessions with an incomplete replica, in the state of this node; `from` moves after them. `None`: there are no more.
     fn incomplete(&self, from: &mut Bound<SessionName>) -> Option<NamedSessions>;
 
+    /// The next sessions in the state of this node; `from` moves after them. `None`: there are no more.
+    fn stored_page(&self, from: &mut Bound<SessionName>) -> Option<NamedSessions>;
+
     /// The next sessions if this node leads the group; `from` moves after them. `None`: it does not, or there are no more.
     fn led_page(&self, from: &mut Bound<SessionName>) -> Option<NamedSessions>;
 }

@@ -30,6 +30,8 @@ pub struct ReplicaNode {
     pub answers: bool,
     /// See [`PeerHealth::stall`].
     pub stalls: bool,
+    /// See [`PeerHealth::is_cut_off`].
+    pub is_cut_off: bool,
     /// Time since its last heartbeat.
     pub silent_for: Duration,
     /// What it has last said about itself.
@@ -39,7 +41,7 @@ pub struct ReplicaNode {
 impl ReplicaNode {
     /// This node.
     pub fn own(node: MemberId, leaves: bool, status: NodeStatus) -> Self {
-        Self { node, leaves, answers: true, stalls: false, silent_for: Duration::ZERO, status }
+        Self { node, leaves, answers: true, stalls: false, is_cut_off: false, silent_for: Duration::ZERO, status }
     }
 
     /// Another node. `now` is the time since the start of this one, for which a node that was never heard counts as silent.
@@ -50,6 +52,7 @@ impl ReplicaNode {
             leaves,
             answers: health.answers(now),
             stalls: health.stalls(),
+            is_cut_off: health.is_cut_off(),
             silent_for,
             status: health.status(),
         }
@@ -94,6 +97,12 @@ impl Members {
     /// The members that have a disk and stay in the cluster.
     pub fn with_disks(&self) -> impl Iterator<Item = &ReplicaNode> {
         self.0.iter().filter(|member| member.takes_replicas())
+    }
+
+    /// The lowest `cluster.copies` of all members. `own` is that of this node.
+    pub fn lowest_copies(&self, own: usize) -> usize {
+        let settings = self.0.iter().map(|member| member.status.copies as usize);
+        settings.filter(|copies| *copies != 0).fold(own, usize::min)
     }
 
     /// The fewest copies with which an append is acknowledged: `wanted` if that many nodes answer, and never just one if a second
@@ -163,12 +172,12 @@ impl Members {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+pub(crate) mod tests {
     use super::*;
     use crate::peer_health::Location;
 
     /// Healthy members with the numbers 1, 2, ..., each given as `zone/host`.
-    pub(in crate::sessions) fn members(locations: &[&str]) -> Members {
+    pub(crate) fn members(locations: &[&str]) -> Members {
         let member = |(node, location): (u64, &&str)| {
             let (zone, host) = location.split_once('/').unwrap();
             let location = Location::new(zone, host);

@@ -65,6 +65,22 @@ fn next_change(
     is_safe.then(|| ReplicaChange::Remove(*other, nodes(&kept)))
 }
 
+/// Whether a session has too few copies, and the repair can make another one on a node that answers. The copies on a node that is merely
+/// away count, since it may bring them back.
+pub(crate) fn awaits_copy(replicas: &[Replica], copies: usize, members: &Members, replace_after: Duration) -> bool {
+    let is_present = |node| members.get(node).is_some_and(|member| is_present(member, replace_after));
+    let answers = |node| members.get(node).is_some_and(|member| member.answers);
+    let counts = |replica: &&Replica| replica.is_complete() && (is_present(replica.node) || answers(replica.node));
+    if !(1..copies).contains(&replicas.iter().filter(counts).count()) {
+        return false;
+    }
+    let mut holders = members.kept(replicas, copies, |node| !is_present(node));
+    holders.retain(|replica| members.can_complete(replica));
+    let nodes = |replicas: &[Replica]| replicas.iter().map(|replica| replica.node).collect::<Vec<_>>();
+    holders.iter().any(|replica| !replica.is_complete() && answers(replica.node))
+        || holders.len() < copies && members.improvement(&nodes(&holders), copies, &nodes(replicas)).is_some()
+}
+
 /// A session with the most replicas must give one up before it gets a new one. So that this costs no block a copy, replicas on
 /// draining nodes are kept in place of the missing ones.
 fn add_stand_ins(kept: &mut Vec<Replica>, replicas: &[Replica], copies: usize, members: &Members) {
@@ -154,8 +170,12 @@ async fn complete_once<N: SessionNode>(node: &Arc<N>, failed: &mut FailedSession
 
 /// The nodes whose replicas need not be replaced.
 fn present_nodes<N: SessionNode>(node: &N, members: &Members) -> Vec<MemberId> {
-    let present = members.with_disks().filter(|member| member.silent_for < node.replace_after());
+    let present = members.0.iter().filter(|member| is_present(member, node.replace_after()));
     present.map(|member| member.node).collect()
+}
+
+fn is_present(member: &ReplicaNode, replace_after: Duration) -> bool {
+    member.takes_replicas() && member.silent_for < replace_after
 }
 
 /// Adds and removes replicas while this node leads the group of the sessions, until it stops.
@@ -196,7 +216,7 @@ async fn place_once<N: SessionNode>(node: &N, present: &[MemberId]) -> Result<()
 }
 
 /// Lets other tasks run.
-async fn yield_now() {
+pub(crate) async fn yield_now() {
     let mut has_yielded = false;
     let once = poll_fn(|context| {
         if std::mem::replace(&mut has_yielded, true) {
@@ -231,6 +251,26 @@ mod tests {
         assert_eq!(next(&complete, 1), Some(ReplicaChange::Remove(replica(1, 0), vec![MemberId(2), MemberId(3)])));
         all.0[1].status.checked = false;
         assert_eq!(next_change(&complete, 2, &all, |_| false), None, "one of the kept nodes may have lost its disk");
+    }
+
+    #[test]
+    fn a_session_awaits_a_copy_only_if_the_repair_can_make_one() {
+        let mut all = members(&["/a", "/b", "/c"]);
+        let awaits = |all: &Members, replicas: &[Replica]| awaits_copy(replicas, 2, all, Duration::from_secs(600));
+        let both = [replica(1, 0), replica(2, 0)];
+        assert!(!awaits(&all, &both));
+        assert!(awaits(&all, &[replica(1, 0)]));
+        assert!(awaits(&all, &[replica(1, 0), replica(2, 5)]));
+        assert!(!awaits(&all, &[replica(1, 5), replica(2, 5)]), "no node has all blocks");
+        all.0[1].answers = false;
+        assert!(!awaits(&all, &both), "the second node may return");
+        assert!(!awaits(&all, &[replica(1, 0), replica(2, 5)]), "the second node waits when it returns");
+        assert!(awaits(&all, &[replica(1, 5), replica(2, 0)]));
+        all.0[1].leaves = true;
+        assert!(awaits(&all, &both), "another node has taken the place of the second");
+        assert!(!awaits(&all, &[replica(2, 0)]), "the only copy is lost");
+        all.0[2].status.free_bytes = 0;
+        assert!(!awaits(&all, &both), "no node has space");
     }
 
     #[test]

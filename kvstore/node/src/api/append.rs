@@ -72,8 +72,7 @@ impl SessionApi {
         let tokens =
             vec![AppendedTokens { first: request.from_token, ids: request.token_ids, content: content.collect() }];
         let v1::AppendSessionRequest { from_block, keys, .. } = request;
-        let append =
-            AppendRequest { name, handle, from_block, keys, tokens, may_be_elsewhere: call.is_untied, edit: None };
+        let append = AppendRequest { name, handle, from_block, keys, tokens, edit: None };
         Ok(self.append(call, append).await?.reply)
     }
 
@@ -115,15 +114,7 @@ impl SessionApi {
         let tokens = token_pieces(&append)?;
         let Append { from_block, keys, token_ids, .. } = append;
         drop(token_ids);
-        let append = AppendRequest {
-            name,
-            handle,
-            from_block,
-            keys,
-            tokens,
-            may_be_elsewhere: call.is_untied,
-            edit: Some(edit),
-        };
+        let append = AppendRequest { name, handle, from_block, keys, tokens, edit: Some(edit) };
         self.append(call, append).await
     }
 

@@ -62,8 +62,7 @@ impl MembersApi {
 
     /// Lets other nodes take over the durable sessions of a node.
     pub async fn drain_node(&self, _: &ApiCall, request: v1::DrainNodeRequest) -> Result<v1::DrainNodeReply> {
-        let copies = self.sessions.replicas.copies();
-        let sessions = membership::drain(self.membership()?, MemberId(request.node), !request.cancel, copies).await?;
+        let sessions = membership::drain(self.membership()?, MemberId(request.node), !request.cancel).await?;
         Ok(v1::DrainNodeReply { sessions })
     }
 

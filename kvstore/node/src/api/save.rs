@@ -57,13 +57,7 @@ pub async fn save_session(api: &Api, call: &ApiCall, request: v1::SaveSessionReq
         let message = "a save that requires a revision does not open its session, so it takes no properties";
         return Err(Error::new(ErrorKind::InvalidArgument, message));
     }
-    // The blocks can be on other nodes, even if the client has said hello to this one.
-    let port = ServerSave {
-        api: &api.session_api,
-        call: &ApiCall { is_untied: true, ..call.clone() },
-        handle: wire_handle,
-        open,
-    };
+    let port = ServerSave { api: &api.session_api, call, handle: wire_handle, open };
     let saving = async {
         if required.is_none() && (conversation.keys.len() > MAX_EDIT_BLOCKS || !api.sessions.edits.are_enabled()) {
             return save_in_steps(&port, name.id.as_str(), &conversation, replace).await;

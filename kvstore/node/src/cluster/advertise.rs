@@ -122,19 +122,20 @@ impl Advertiser {
     /// Measures load and free space of this node for the others, and removes old entries from the prefix index, until this node stops.
     pub(super) async fn measure_load(self: Arc<Self>) {
         let mut before = self.blocks.counters.get_bytes.get();
+        let mut was_full = true;
         loop {
             let now = self.blocks.counters.get_bytes.get();
             let mib = (now - std::mem::replace(&mut before, now)) >> 20;
             // Nodes without free space get no replicas of other sessions.
             let free_bytes = if self.membership.is_draining() { 0 } else { room_for_sessions(&self.blocks) };
             let accepted = self.spiller.accepted_prefixes();
-            let was_full = {
+            {
                 let mut status = self.cluster.status.lock();
                 status.load = u32::try_from(mib).unwrap_or(u32::MAX);
                 status.accepted = accepted;
-                std::mem::replace(&mut status.free_bytes, free_bytes) == 0
-            };
-            if was_full && free_bytes > 0 {
+                status.free_bytes = free_bytes;
+            }
+            if std::mem::replace(&mut was_full, free_bytes == 0) && free_bytes > 0 {
                 // The next heartbeat is sent at once, so that this node gets replicas soon after its start.
                 self.cluster.advertised.send_modify(|_| {});
             }

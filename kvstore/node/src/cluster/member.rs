@@ -9,7 +9,7 @@ use kvkeep_store::BlockStore;
 use parking_lot::RwLock;
 
 use super::Cluster;
-use super::advertise::Advertiser;
+use super::advertise::{Advertiser, room_for_sessions};
 use super::membership::Membership;
 use super::placer::Placer;
 use super::pooling::Pooling;
@@ -17,6 +17,7 @@ use super::rdma_links::ClusterLinks;
 use super::remote::RemoteBlocks;
 use super::shared_policy::SharedPolicy;
 use super::spill::Spiller;
+use super::split_blocks::SplitBlocks;
 use crate::catalogue::Registry;
 use crate::catalogue::consensus::ConsensusGroup;
 use crate::config::Config;
@@ -28,6 +29,7 @@ pub(crate) struct ClusterMember {
     pub membership: Arc<Membership>,
     pub remote: Arc<RemoteBlocks>,
     pub spiller: Arc<Spiller>,
+    pub split_blocks: SplitBlocks,
 }
 
 impl ClusterMember {
@@ -59,7 +61,8 @@ impl ClusterMember {
             Duration::from_millis(config.lookup_timeout_ms.into()),
         );
         let spiller = Spiller::new(&connections, &membership, &pooling, blocks, counters, config.spill_bytes_per_s);
-        Arc::new(Self { connections, membership, remote, spiller })
+        let split_blocks = SplitBlocks::new(&connections, blocks);
+        Arc::new(Self { connections, membership, remote, spiller, split_blocks })
     }
 
     /// Starts the background work.
@@ -83,6 +86,8 @@ impl ClusterMember {
             spiller: Arc::clone(&self.spiller),
             blocks: Arc::clone(blocks),
         });
+        // Until its first measurement, the node would seem full, and would not wait for the copies that it can take.
+        self.connections.status.lock().free_bytes = room_for_sessions(blocks);
         blocks.spawn(Arc::clone(&self.membership).maintain_members(blocks.stopping().clone()));
         blocks.spawn(Arc::clone(&advertiser).advertise());
         blocks.spawn(advertiser.measure_load());

@@ -107,13 +107,9 @@ impl Pooling {
         can_pool(&namespace.layout) && self.change(namespace.handle().namespace, count) == Some(true)
     }
 
-    /// Ends the pooling of a namespace, because a client appends to a session. Returns whether its blocks may have left this node.
-    pub(crate) fn end_for_sessions(&self, namespace: NamespaceId) -> bool {
-        let end = |used: &mut NamespaceUse| {
-            used.has_sessions = true;
-            used.was_pooled
-        };
-        self.change(namespace, end) == Some(true)
+    /// Ends the pooling of a namespace, because a client appends to a session.
+    pub(crate) fn end_for_sessions(&self, namespace: NamespaceId) {
+        self.change(namespace, |used| used.has_sessions = true);
     }
 
     /// Whether any namespace is pooled. Also forgets those that were removed.

@@ -27,6 +27,11 @@ impl Default for ShutdownSection {
 }
 
 impl ShutdownSection {
+    /// The time from the start of the stop in which other nodes can still read the blocks of clients that have failed over.
+    pub(crate) fn failover(&self) -> Duration {
+        self.whole() / 5
+    }
+
     /// The time from the start of the stop until running calls are cancelled.
     pub(crate) fn calls(&self) -> Duration {
         self.whole() * 2 / 5

@@ -27,8 +27,6 @@ pub struct AppendRequest {
     pub keys: Vec<Bytes>,
     /// Token ids to append, in consecutive pieces. Only an edit can have more than one.
     pub tokens: Vec<AppendedTokens>,
-    /// The client may have put the blocks on other nodes.
-    pub may_be_elsewhere: bool,
     /// `None`: a plain append.
     pub edit: Option<Edit>,
 }
@@ -49,7 +47,7 @@ impl Sessions {
     /// `Conflict` if the session does not have `from_block` blocks, or a block is not completely cached; `StaleWeights`;
     /// `UnknownSession`; `Full` or `Unavailable` if too few nodes store a copy.
     pub async fn append_session(&self, caller: Caller, request: &AppendRequest) -> Result<AppendResult> {
-        let AppendRequest { name, handle, from_block, keys, tokens, may_be_elsewhere, edit } = request;
+        let AppendRequest { name, handle, from_block, keys, tokens, edit } = request;
         self.namespaces.current_namespace(caller, *handle)?;
         let digests = self.blocks.digests(caller, *handle, keys.iter().map(|k| &k[..]));
         let (_, mut session) = self.session(caller, name).await?;
@@ -64,7 +62,7 @@ impl Sessions {
             self.pins_allow(&session, digests.len().saturating_sub((blocks_before - session.blocks()) as usize))
                 .await?;
             if let Some(remote) = &self.replicas.remote {
-                remote.gather(caller, *handle, *from_block, &digests, *may_be_elsewhere).await;
+                remote.gather(caller, *handle, *from_block, &digests).await;
             }
         }
         let pieces: Vec<_> = tokens.iter().filter(|t| !t.ids.is_empty()).collect();

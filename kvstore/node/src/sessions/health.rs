@@ -1,7 +1,7 @@
 //! Finds sessions that are at risk, such as those with too few copies. `status`, `fsck` and `cluster status` all report
 //! these problems.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,8 +18,10 @@ use kvkeep_store::BlockStore;
 use super::group::SessionGroup;
 use super::repair_rate::RepairRate;
 use super::replicate::Replicas;
+use super::tenant_harm::{cause_of_full_disk, further_losses, lacks_only_blocks, removal_warning};
 use crate::catalogue::Registry;
 use crate::cluster::Cluster;
+use crate::tasks::spawn_walk;
 use crate::telemetry::counters::NodeCounters;
 
 /// Time between two counts by the leader.
@@ -40,8 +42,8 @@ pub(crate) fn problem(problem: impl Into<String>, next_step: impl Into<String>) 
     v1::Problem { problem: problem.into(), next_step: next_step.into() }
 }
 
-/// Whether a problem that a node has reported of itself concerns only a tenant's quota. Only its text shows that, since nodes of all
-/// releases send it among their other problems.
+/// Whether a problem that a node has reported of itself concerns only the space that tenants have filled. Only its text shows that, since
+/// nodes of all releases send it among their other problems.
 pub(crate) fn is_full_quota(found: &v1::Problem) -> bool {
     found.problem.starts_with("tenant ")
 }
@@ -66,6 +68,8 @@ pub(crate) struct SessionCopies {
     awaited: BTreeSet<MemberId>,
     /// Open sessions that have reached a limit of their length.
     at_limit: u64,
+    /// For each tenant, the sessions that are incomplete because its clients have removed blocks. They do not count as `short`.
+    self_damaged: BTreeMap<TenantId, u64>,
     /// Bytes of the missing copies, at most. Sessions can share blocks, and a node can have some of them already.
     pub(crate) missing_bytes: u64,
 }
@@ -73,8 +77,7 @@ pub(crate) struct SessionCopies {
 impl SessionCopies {
     /// Begins a count. `setting` is `cluster.copies` of this node.
     fn new(members: &Members, setting: usize) -> Self {
-        let settings = members.0.iter().map(|member| member.status.copies as usize);
-        let wanted = settings.filter(|copies| *copies != 0).fold(setting, usize::min);
+        let wanted = members.lowest_copies(setting);
         let disks = || members.0.iter().filter(|member| !member.status.no_disk);
         let fewest = disks().next().map(|_| wanted.min(disks().filter(|member| member.answers).count()));
         Self { wanted, fewest, ..Self::default() }
@@ -118,6 +121,13 @@ fn sessions_at_limit(count: u64) -> Option<v1::Problem> {
             "continue them under new ids, and close or delete them",
         )
     })
+}
+
+/// Why durable appends fail.
+enum LackOfRoom {
+    AbsentNodes(v1::Problem),
+    /// Tenants have filled them, unless their nodes report another cause.
+    FullDisks(v1::Problem),
 }
 
 /// The state of the sessions at one moment.
@@ -230,6 +240,9 @@ impl SessionChecks {
         while self.replicas.pause(MEASURE_EVERY).await {
             let bytes_per_s = rate.update(self.counters.repaired_bytes.get(), MEASURE_EVERY);
             self.repair_bytes_per_s.store(bytes_per_s, Ordering::Relaxed);
+            if let Some(cluster) = &self.cluster {
+                cluster.set_repaired(self.counters.repaired_bytes.get());
+            }
         }
     }
 
@@ -237,12 +250,22 @@ impl SessionChecks {
     async fn count(&self) -> SessionCopies {
         let members = self.replicas.members();
         let mut copies = SessionCopies::new(&members, self.replicas.copies());
+        let mut removals = self.replicas.removed_blocks.reader();
         let mut from = Bound::Unbounded;
         while let Some(page) = self.group.stored_page(&mut from) {
             for (name, session) in &page {
                 let is_long = session.blocks() >= MAX_BLOCKS || session.token_blocks.len() >= MAX_TEXTS;
                 copies.at_limit += u64::from(session.open && is_long);
-                if self.needs_durability(name, session) {
+                if !self.needs_durability(name, session) {
+                    continue;
+                }
+                if lacks_only_blocks(session, &members, copies.wanted)
+                    && self.replicas.needs_blocks(name, session)
+                    && removals.explains(name, session)
+                {
+                    copies.sessions += 1;
+                    *copies.self_damaged.entry(session.tenant).or_default() += 1;
+                } else {
                     copies.add(session, &members, || self.durable_bytes(name, session));
                 }
             }
@@ -260,6 +283,12 @@ impl SessionChecks {
         own.extend(of_archive);
         if has_leader && !matches!(reporting.await, Ok(Ok(()))) {
             own.push(problem("the sessions were not compared with the stored blocks yet", "wait, and ask again"));
+        }
+        if self.group.incomplete_count() > 0 {
+            own.extend(spawn_walk(&self.replicas, further_losses).await);
+        }
+        if self.lack_of_room().is_some() {
+            own.extend(cause_of_full_disk(&self.blocks, &self.catalogue));
         }
         own
     }
@@ -280,9 +309,17 @@ impl SessionChecks {
                 copies
             }
         };
+        let mut shared = self.shared_problems(&copies);
+        let mut of_tenants = Vec::from_iter(sessions_at_limit(copies.at_limit));
+        of_tenants.extend(removal_warning(&copies.self_damaged, &self.catalogue));
+        match self.lack_of_room() {
+            Some(LackOfRoom::AbsentNodes(found)) => shared.push(found),
+            Some(LackOfRoom::FullDisks(found)) => of_tenants.push(found),
+            None => {}
+        }
         SessionHealth {
-            shared: self.shared_problems(&copies),
-            of_tenants: Vec::from_iter(sessions_at_limit(copies.at_limit)),
+            shared,
+            of_tenants,
             copies,
             own,
             warnings: Vec::from_iter(self.differing_setting()),
@@ -315,7 +352,6 @@ impl SessionChecks {
 
     fn shared_problems(&self, copies: &SessionCopies) -> Vec<v1::Problem> {
         let mut problems = Vec::new();
-        let members = self.replicas.members();
         if copies.lost > 0 {
             let from_archive = match self.has_archive {
                 true => "`kvkeep archive restore --all` repairs them from the archive, and ",
@@ -346,27 +382,35 @@ impl SessionChecks {
                 },
             ));
         }
+        problems
+    }
+
+    /// Finds out whether too few nodes can take a copy of an append.
+    fn lack_of_room(&self) -> Option<LackOfRoom> {
+        let members = self.replicas.members();
         let required =
             if self.replicas.accepts_fewer_copies() { 1 } else { members.required_copies(self.replicas.copies(), &[]) };
         let answering = || members.0.iter().filter(|member| member.answers && !member.status.no_disk);
         // A drained node reports no free space, but takes a copy if no other node can.
         let with_room = answering().filter(|member| member.has_room() || member.leaves).count();
-        if with_room < required && self.replicas.has_disks() && self.group.usage().0 > 0 {
-            let next_step = match answering().count() < required {
-                true => "start the nodes that are away, or remove those that are lost for good",
-                false => {
-                    "run engines with --persistent instead of --durable, so that old KV cache gives way. `kvkeep namespace drop-blocks \
-                     NAME` frees the stored KV cache and keeps all token ids. Or delete sessions and run `kvkeep fsck \
-                     --collect-garbage` on each full node, add an archive, free disk space, or raise nvme.bytes"
-                }
-            };
-            let what = match self.cluster {
-                Some(_) => format!("{required} nodes must store a copy, and {with_room} answer and have space on NVMe"),
-                None => "the NVMe tier is full, or takes no more writes".to_owned(),
-            };
-            problems.push(problem(format!("durable sessions cannot be appended to: {what}"), next_step));
+        if with_room >= required || !self.replicas.has_disks() || self.group.usage().0 == 0 {
+            return None;
         }
-        problems
+        let what = match self.cluster {
+            Some(_) => format!("{required} nodes must store a copy, and {with_room} answer and have space on NVMe"),
+            None => "the NVMe tier is full, or takes no more writes".to_owned(),
+        };
+        let found = |next_step| problem(format!("durable sessions cannot be appended to: {what}"), next_step);
+        Some(match answering().count() < required {
+            true => {
+                LackOfRoom::AbsentNodes(found("start the nodes that are away, or remove those that are lost for good"))
+            }
+            false => LackOfRoom::FullDisks(found(
+                "run engines with --persistent instead of --durable, so that old KV cache gives way. `kvkeep namespace drop-blocks \
+                 NAME` frees the stored KV cache and keeps all token ids. Or delete sessions and run `kvkeep fsck \
+                 --collect-garbage` on each full node, add an archive, free disk space, or raise nvme.bytes",
+            )),
+        })
     }
 
     /// Names the first node with another `cluster.copies`, which is normal while a rolling restart changes it.
@@ -388,7 +432,7 @@ impl SessionChecks {
         // The store remembers a refusal for minutes, also if the operator has made room since.
         let is_full = |tenant: &TenantId| {
             let quota = self.blocks.quotas.quota(*tenant, Level::Lower);
-            quota.is_none_or(|(used, quota)| used > quota / 2)
+            quota.is_none_or(|(used, quota)| used > quota / 2) && !self.catalogue.is_removed_tenant(*tenant)
         };
         let full = self.blocks.quotas.full().into_iter().filter(is_full);
         let mut names: Vec<_> = full.map(|tenant| self.catalogue.tenant_name(tenant)).collect();

@@ -5,6 +5,7 @@
 //!                    <── their acknowledgements ──  read those that they do not have, and write them to NVMe
 //! ```
 
+use std::collections::HashSet;
 use std::future::Future;
 use std::ops::Bound;
 use std::sync::Arc;
@@ -28,6 +29,7 @@ use kvkeep_store::{BlockStore, Caller};
 
 use super::erasures::Erasures;
 use super::group::SessionGroup;
+use super::removed_blocks::RemovedBlocks;
 use super::token_blocks::{TokenStore, part_of};
 use super::unexpected_outcome;
 use crate::catalogue::Registry;
@@ -45,6 +47,7 @@ pub struct Replicas {
     pub(super) counters: Arc<NodeCounters>,
     pub(super) gc: GcState,
     pub(super) erasures: Arc<Erasures>,
+    pub(crate) removed_blocks: Arc<RemovedBlocks>,
     group: SessionGroup,
     catalogue: Arc<Registry>,
     tokens: Arc<TokenStore>,
@@ -77,6 +80,7 @@ impl Replicas {
             counters: Arc::clone(counters),
             gc: GcState::default(),
             erasures: Erasures::new(group, blocks, config.sessions.gc_interval_ms),
+            removed_blocks: RemovedBlocks::new(group, blocks),
             group: group.clone(),
             catalogue: Arc::clone(catalogue),
             tokens: Arc::clone(tokens),
@@ -92,6 +96,7 @@ impl Replicas {
     /// Starts to complete the replicas of this node, and in a cluster to replace lost ones.
     pub(super) fn start(self: &Arc<Self>) {
         self.blocks.spawn(complete_replicas(Arc::clone(self)));
+        self.blocks.spawn(Arc::clone(&self.removed_blocks).delete_unneeded());
         if self.remote.is_some() {
             self.blocks.spawn(place_replicas(Arc::clone(self)));
         }
@@ -111,6 +116,10 @@ impl Replicas {
     pub(crate) async fn remove_blocks(self: &Arc<Self>, digests: &[Digest]) -> (u32, u32) {
         let (replicas, digests) = (Arc::clone(self), digests.to_vec());
         let removing = crate::tasks::spawn(async move {
+            let durable: HashSet<_> = digests.iter().copied().filter(|digest| replicas.keeps(digest)).collect();
+            if let Err(error) = replicas.removed_blocks.record(durable).await {
+                tracing::warn!(%error, "cannot record a removal of durable blocks, so their sessions will count as lost");
+            }
             let is_durable = digests.iter().any(|digest| replicas.keeps(digest));
             let counts = replicas.blocks.remove(&digests).await;
             replicas.removals.fetch_add(is_durable.into(), Ordering::Release);
@@ -199,6 +208,10 @@ impl SessionLog for Replicas {
 
     fn incomplete(&self, from: &mut Bound<SessionName>) -> Option<NamedSessions> {
         self.group.incomplete(from)
+    }
+
+    fn stored_page(&self, from: &mut Bound<SessionName>) -> Option<NamedSessions> {
+        self.group.stored_page(from)
     }
 
     fn led_page(&self, from: &mut Bound<SessionName>) -> Option<NamedSessions> {

@@ -227,7 +227,15 @@ fn problems(s: &proto::ClusterStatusReply) -> Vec<(String, String)> {
         if let Some(other) = members.iter().find(replaced).filter(|_| s.has_majority) {
             let problem =
                 format!("node {} ({}) was replaced by node {}, at the same address", node.node, node.name, other.node);
-            problems.push((problem, format!("remove it: `kvkeep node remove {}`", node.node)));
+            let next_step = match other.name == node.name {
+                true => format!(
+                    "wait: it is removed when other nodes have taken over its sessions and its vote. If they cannot, remove it: \
+                     `kvkeep node remove {}`",
+                    node.node
+                ),
+                false => format!("remove it: `kvkeep node remove {}`", node.node),
+            };
+            problems.push((problem, next_step));
             continue;
         }
         if let Some(refusal) = refusal(node) {

@@ -15,10 +15,10 @@ use kvkeep_waiting::eventually;
 use super::durable::{check, create, id, namespace_on, wait_for_replicas};
 use super::strangers::{connect, wait_for_warning};
 
-const SESSIONS: usize = 4;
+pub(super) const SESSIONS: usize = 4;
 
 /// Returns three nodes whose sessions are on the second and the third, and a client of the first.
-async fn sessions_on_two_and_three() -> (Cluster, Client) {
+pub(super) async fn sessions_on_two_and_three() -> (Cluster, Client) {
     let mut cluster = Cluster::start(3, Options::default());
     cluster.wait_for_voters(&[1, 2, 3]).await;
     cluster.nodes[0].terminate().await;
@@ -32,7 +32,7 @@ async fn sessions_on_two_and_three() -> (Cluster, Client) {
     (cluster, first)
 }
 
-async fn check_all(cluster: &Cluster) {
+pub(super) async fn check_all(cluster: &Cluster) {
     let first = namespace_on(&cluster.nodes[0]).await;
     for n in 0..SESSIONS {
         check(&first, n).await;
@@ -132,7 +132,7 @@ async fn a_drain_keeps_the_second_copy_that_no_other_node_can_take() {
     cluster.wait_for_voters(&[1, 2]).await;
     let first = namespace_on(&cluster.nodes[0]).await;
     create(&first, 0).await;
-    assert_eq!(cluster.nodes[0].client().await.admin().drain_node(2, false, &Call::default()).await.unwrap(), 0);
+    assert_eq!(cluster.nodes[0].client().await.admin().drain_node(2, false, &Call::default()).await.unwrap(), 1);
     // The leader looks for replicas to remove every 7 s.
     tokio::time::sleep(Duration::from_secs(8)).await;
     wait_for_replicas(&first, 1, &[1, 2]).await;
@@ -172,7 +172,7 @@ async fn ask_to_join(seed: &Node, join_number: u64) -> Result<u64, String> {
         major: 1,
         secret: std::fs::read_to_string(argument(seed, "--node-secret")).unwrap(),
         address: kvkeep_tests::node::address_to_keep(),
-        purpose: Some(Purpose::Join(Join { join_number, name: "pod".into(), ..Join::default() })),
+        purpose: Some(Purpose::Join(Join { join_number, name: format!("pod-{join_number}"), ..Join::default() })),
         ..NodeHello::default()
     };
     match connect(&argument(seed, "--nodes-listen")).await.call(Message::NodeHello(hello)).await {

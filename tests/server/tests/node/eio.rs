@@ -139,6 +139,7 @@ async fn a_failed_raft_log_ends_registrations_and_nothing_else() {
     refuses().await;
     let status = client.admin().status(&Call::default()).await.unwrap();
     assert!(status.warnings.iter().any(|w| w.starts_with("raft:")), "{:?}", status.warnings);
+    assert!(status.not_ready.is_some_and(|found| found.problem.starts_with("raft has failed")));
     let again = super::namespace(&client, &layout).await;
     assert!(!again.created && again.handle == ns.handle);
     super::store(&ns, &payload::prefix(2, 4), BYTES, Durability::Durable).await;

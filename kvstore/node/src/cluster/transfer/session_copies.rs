@@ -46,18 +46,11 @@ impl RemoteBlocks {
         None
     }
 
-    /// Brings the blocks of an append to this node, if pooling or the client may have left them on others. It stops at the first one that
+    /// Brings the blocks of an append to this node, since pooling or a client's failover may have left them on others. It stops at the first one that
     /// nobody has.
-    pub(crate) async fn gather(
-        self: &Arc<Self>,
-        caller: Caller,
-        handle: Handle,
-        first_block: u64,
-        digests: &[Digest],
-        may_be_elsewhere: bool,
-    ) {
-        let is_needed = self.pooling.end_for_sessions(handle.namespace) || may_be_elsewhere;
-        let Some(namespace) = self.blocks.views.any(handle.namespace).filter(|_| is_needed) else { return };
+    pub(crate) async fn gather(self: &Arc<Self>, caller: Caller, handle: Handle, first_block: u64, digests: &[Digest]) {
+        self.pooling.end_for_sessions(handle.namespace);
+        let Some(namespace) = self.blocks.views.any(handle.namespace) else { return };
         let is_whole = |(_, digest): &(u32, Digest)| self.blocks.inventory.is_whole(digest);
         let indexes = first_block.try_into().unwrap_or(u32::MAX)..u32::MAX;
         let missing: Vec<_> = indexes.zip(digests.iter().copied()).filter(|block| !is_whole(block)).collect();

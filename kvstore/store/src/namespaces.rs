@@ -42,7 +42,7 @@ impl Views {
         self.get(tenant, id).and_then(|n| if n.name.starts_with(SYSTEM_PREFIX) { Err(unknown(id)) } else { Ok(n) })
     }
 
-    /// Whether the namespace belongs to the server. Such a namespace is never removed.
+    /// Whether the namespace belongs to the server. Such a namespace is removed only with its tenant.
     pub fn is_system(&self, id: NamespaceId) -> bool {
         self.0.read().get(&id).is_some_and(|n| n.name.starts_with(SYSTEM_PREFIX))
     }

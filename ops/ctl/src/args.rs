@@ -338,12 +338,19 @@ pub enum TenantCommand {
         #[arg(long, value_name = "SIZE", value_parser = quota)]
         nvme: Option<u64>,
     },
-    /// Remove a tenant that has no token and has stored nothing, such as a mistyped one, with its quotas
+    /// Remove a tenant with its quotas and all its data, also in the archive. Remove its tokens first
+    #[command(after_help = examples(&[
+        "kvkeepctl tenant remove acme --dry-run",
+        "kvkeepctl tenant remove acme --force --yes",
+    ]))]
     Remove {
         /// Name of the tenant
         name: String,
         #[command(flatten)]
         consent: Consent,
+        /// Remove the tenant even if it has namespaces, whose blocks and sessions are lost for good
+        #[arg(long)]
+        force: bool,
     },
 }
 

@@ -2,14 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use kvkeep_archive::{MasterKeyCounts, Scope};
+use kvkeep_archive::MasterKeyCounts;
 use kvkeep_core::{Error, ErrorKind, Result};
 use kvkeep_proto::v1;
-use kvkeep_store::namespaces::SYSTEM_PREFIX;
 use tokio::time::Instant;
 
+use super::ApiCall;
 use super::namespaces::CatalogueApi;
-use super::{ApiCall, continued};
 use crate::catalogue::keys::NodeKeys;
 
 impl CatalogueApi {
@@ -61,40 +60,9 @@ impl CatalogueApi {
     pub async fn delete_keys(&self, call: &ApiCall, request: v1::DeleteKeysRequest) -> Result<v1::DeleteKeysReply> {
         self.keys()?;
         self.catalogue.group().barrier().await?;
-        let (tenant, mut namespaces) = (self.catalogue.tenant_id(&request.tenant), 0);
-        for namespace in self.blocks.views.all() {
-            if Some(namespace.tenant) == tenant && !namespace.name.starts_with(SYSTEM_PREFIX) {
-                self.removals.remove_namespace(namespace.tenant, namespace.id, true).await?;
-                namespaces += 1;
-            }
-        }
-        if let Some(tier) = &self.archive {
-            let advice =
-                "the namespaces of the cluster are removed. Repeat the command for those that only the archive has";
-            let until = self.config.limits.end_of_wait(call, request.wait_ms);
-            let sampling = continued(until, tier.lifecycle.listing_cache.sample_namespaces());
-            let mut pages = sampling.await.map_err(|error| error.with("next_step", advice))?;
-            tier.lifecycle.ownership.wait(until.into_std()).await?;
-            tier.lifecycle
-                .scan
-                .delete_unused_keys(pages.iter_mut().flat_map(|page| std::mem::take(&mut page.only_keys)).collect())
-                .await?;
-            let folders: BTreeSet<Scope> = {
-                let inventory = tier.archive.inventory();
-                let objects = inventory.within(None).filter_map(|(_, head)| head.as_ref().ok());
-                objects
-                    .filter(|object| object.description.namespace.tenant == request.tenant)
-                    .map(|object| object.name.copy.scope().of_namespace())
-                    .collect()
-            };
-            for folder in folders {
-                tier.lifecycle.deletions.delete_namespace(folder, until.into_std()).await?;
-                namespaces += 1;
-            }
-            // Objects that this node cannot read may belong to the tenant, too.
-            tier.archive.check_unlocked(None)?;
-        }
-        if tenant.is_none() && namespaces == 0 {
+        let data = self.data_of(&request.tenant, self.config.limits.end_of_wait(call, request.wait_ms));
+        let namespaces = data.destroy().await?;
+        if data.id.is_none() && namespaces == 0 {
             let message = "neither the cluster nor the archive has this tenant: `kvkeep tenant list` shows all";
             return Err(Error::new(ErrorKind::InvalidArgument, message).with("tenant", request.tenant.escape_default()));
         }

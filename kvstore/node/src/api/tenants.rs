@@ -2,12 +2,15 @@
 
 use std::collections::HashMap;
 
+use kvkeep_core::catalogue::DEFAULT_TENANT;
 use kvkeep_core::directory::Usage;
 use kvkeep_core::{Error, ErrorKind, Result, TenantId, TenantQuota};
 use kvkeep_proto::v1;
 use kvkeep_store::SLICE_KEYS;
+use tokio::time::Instant;
 
 use super::namespaces::CatalogueApi;
+use super::tenant_data::TenantData;
 use super::{ApiCall, check_printable};
 
 impl CatalogueApi {
@@ -63,18 +66,44 @@ impl CatalogueApi {
         self.namespaces.set_quota(quota).await.map(|()| v1::SetTenantQuotaReply {})
     }
 
-    /// Removes a tenant that has no namespace. It must have no token either, or its clients could still be connected.
-    pub async fn remove_tenant(&self, _: &ApiCall, request: v1::RemoveTenantRequest) -> Result<v1::RemoveTenantReply> {
+    /// Removes a tenant with all its data. It must have no token, or its clients would create it again at once.
+    pub async fn remove_tenant(
+        &self,
+        call: &ApiCall,
+        request: v1::RemoveTenantRequest,
+    ) -> Result<v1::RemoveTenantReply> {
         check_printable([&*request.tenant])?;
-        self.catalogue.group().barrier().await?;
-        let Some(tenant) = self.catalogue.tenant_id(&request.tenant) else {
-            let message = "there is no such tenant: `kvkeep tenant list` shows all of them";
-            return Err(Error::new(ErrorKind::InvalidArgument, message).with("tenant", request.tenant));
-        };
+        self.namespaces.check_tenants_are_removable()?;
+        if request.tenant == DEFAULT_TENANT {
+            let message = "the tenant `default` cannot be removed, but its namespaces can (kvkeep namespace remove)";
+            return Err(Error::new(ErrorKind::InvalidArgument, message));
+        }
         if self.auth.has_token_of(&request.tenant) {
-            let message = "the tenant has a token: remove that first (kvkeep token remove)";
+            let message = "the tenant has a token: first remove that on every node (kvkeep token remove)";
             return Err(Error::new(ErrorKind::Conflict, message).with("tenant", request.tenant));
         }
-        self.namespaces.remove_tenant(tenant).await.map(|()| v1::RemoveTenantReply {})
+        self.catalogue.group().barrier().await?;
+        let data = self.data_of(&request.tenant, self.config.limits.end_of_wait(call, request.wait_ms));
+        let namespaces = if request.force { data.destroy().await? } else { data.check_empty().await.map(|()| 0)? };
+        match data.id {
+            Some(tenant) => self.namespaces.remove_tenant(tenant).await?,
+            None if namespaces > 0 => {}
+            None => {
+                let message = "there is no such tenant: `kvkeep tenant list` shows all of them";
+                return Err(Error::new(ErrorKind::InvalidArgument, message).with("tenant", &request.tenant));
+            }
+        }
+        Ok(v1::RemoveTenantReply { namespaces })
+    }
+
+    pub(super) fn data_of<'a>(&'a self, name: &'a str, until: Instant) -> TenantData<'a> {
+        TenantData {
+            name,
+            id: self.catalogue.tenant_id(name),
+            views: &self.blocks.views,
+            removals: &self.removals,
+            archive: self.archive.as_deref(),
+            until,
+        }
     }
 }

@@ -188,6 +188,9 @@ impl CatalogueMachine {
             }
             CatalogueOutcome::RemovedTenant(id) => {
                 writes.put(&tenant_key(*id), &tenant_value(""));
+                for namespace in self.shared.views.all().iter().filter(|namespace| namespace.tenant == *id) {
+                    self.keep(catalogue, &CatalogueOutcome::Removed(namespace.id), writes);
+                }
                 self.keep(catalogue, &CatalogueOutcome::Quota(*id), writes);
             }
             CatalogueOutcome::Registered(registered) => {

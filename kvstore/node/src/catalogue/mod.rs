@@ -102,10 +102,18 @@ impl Registry {
         self.shared.catalogue.read().digest_key()
     }
 
+    /// Whether a tenant was removed.
+    pub fn is_removed_tenant(&self, id: TenantId) -> bool {
+        self.shared.catalogue.read().is_removed_tenant(id)
+    }
+
     /// Returns the name of a tenant, or its number if it is unknown.
     pub fn tenant_name(&self, id: TenantId) -> String {
         if id == NO_TENANT {
             return "(no tenant)".to_owned();
+        }
+        if self.is_removed_tenant(id) {
+            return format!("(removed tenant {id})");
         }
         self.shared.catalogue.read().tenant_name(id).map_or_else(|| id.to_string(), str::to_owned)
     }

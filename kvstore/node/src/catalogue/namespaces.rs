@@ -57,15 +57,19 @@ impl Namespaces {
         }
     }
 
-    /// Removes a tenant that has no namespace.
+    /// Fails with `Unavailable` if another node is too old for the removal of a tenant.
+    pub(crate) fn check_tenants_are_removable(&self) -> Result<()> {
+        self.cluster.as_ref().map_or(Ok(()), |cluster| cluster.check_commands(REMOVE_TENANT_VERSION))
+    }
+
+    /// Removes a tenant whose clients have no namespace, with its token ids.
     ///
     /// # Errors
-    /// `Unavailable` if another node is too old for this; as `Registry::apply`.
+    /// As [`Self::check_tenants_are_removable`] and `Registry::apply`.
     pub(crate) async fn remove_tenant(&self, tenant: TenantId) -> Result<()> {
-        if let Some(cluster) = &self.cluster {
-            cluster.check_commands(REMOVE_TENANT_VERSION)?;
-        }
-        self.catalogue.apply(CatalogueCommand::RemoveTenant { tenant }).await.map(drop)
+        self.check_tenants_are_removable()?;
+        self.catalogue.apply(CatalogueCommand::RemoveTenant { tenant }).await?;
+        self.destroy_keys_of_removed().await
     }
 
     /// Returns a namespace. If it does not exist, it is created.

@@ -23,6 +23,7 @@ mod repairs;
 mod s3;
 mod sessions;
 mod support;
+mod tenant_removal;
 mod tokens_first;
 mod vanishing;
 mod wrong_answers;

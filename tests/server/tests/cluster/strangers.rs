@@ -226,7 +226,7 @@ async fn a_quota_is_refused_while_an_old_node_is_connected_and_else_reaches_all_
         let mut connection = connect(&argument(&cluster.nodes[0], "--nodes-listen")).await;
         connection.call(Message::NodeHello(old.clone())).await.unwrap();
         // The rules refuse this tenant in any case, so the attempts change nothing.
-        let error = first.remove_tenant("default", &call).await.unwrap_err().to_string();
+        let error = first.remove_tenant("default", false, &call).await.unwrap_err().to_string();
         if error.contains("older version") { Ok(error) } else { Err(error) }
     })
     .await;

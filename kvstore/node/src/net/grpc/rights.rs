@@ -93,6 +93,7 @@ impl<'a> ArrivedCall<'a> {
                     "the call has no token: send `authorization: Bearer TOKEN` with every call",
                 ));
             }
+            (Some(hello), _) if api.catalogue.is_removed_tenant(hello.tenant) => Err(unauthenticated()),
             (Some(hello), Some(token)) if may_inherit && !token.revoked.is_cancelled() => {
                 let tenant = api.catalogue.tenant_name(hello.tenant);
                 roles::check(hello.role, needed).map(|()| Identity {

@@ -15,6 +15,7 @@ use kvkeep_proto::v1;
 use super::erasures::erased_uid;
 use super::health::{SessionChecks, is_lost};
 use super::manifest::why_missing;
+use super::removed_blocks::is_record;
 use super::token_blocks::part_of;
 use crate::tasks::spawn_walk;
 
@@ -68,7 +69,7 @@ impl SessionChecks {
     }
 
     fn check_session(&self, name: &SessionName, session: &Session, members: &Members, check: &mut Check) {
-        if erased_uid(name).is_some() {
+        if erased_uid(name).is_some() || is_record(name) {
             return;
         }
         check.reply.sessions += u64::from(name.id.as_internal().is_none());

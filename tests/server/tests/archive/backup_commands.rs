@@ -14,7 +14,7 @@ use kvkeep_tests::cluster::Cluster;
 use kvkeep_tests::{Node, Options, layouts, payload};
 use kvkeep_waiting::eventually;
 use rustix::process::{Pid, Signal, kill_process};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::idle::{RECORDS_LEAVE, all_leave, large};
 use crate::support::*;
@@ -392,6 +392,12 @@ async fn lost_blocks_and_damaged_files_are_reported_and_cost_no_other_session() 
     assert_eq!(refused(&source, &backup(&vault, "create"), 4, "block 1 of lost")["failed_sessions"], 1);
     let created = ask(&source, &backup(&vault, "create --allow-missing"));
     assert_eq!(["blocks", "missing_blocks", "tokens"].map(|name| &created[name]), [6, 3, 144]);
+    let shortened = |result: &Value| {
+        let row = |one: &Value| json!(["tenant", "session_id", "blocks", "missing_blocks"].map(|name| &one[name]));
+        result["shortened"].as_array().into_iter().flatten().map(row).collect::<Vec<_>>()
+    };
+    let expected = [json!(["default", "lost", 1, 2]), json!(["default", "evicted", 2, 1])];
+    assert_eq!(shortened(&created), expected, "the durable session comes first");
 
     let paths = files(&vault.path("backup/sessions"));
     let second = fs::read(&paths[1]).unwrap();
@@ -402,7 +408,12 @@ async fn lost_blocks_and_damaged_files_are_reported_and_cost_no_other_session() 
     assert_eq!(ask(&target, "session list")["sessions"].as_array().unwrap().len(), 1);
     flip(&paths[0], |_| 1000);
     fs::write(&paths[1], second).unwrap();
-    assert_eq!(ask(&target, &backup(&vault, "restore"))["blocks"], 6);
+    let restored = ask(&target, &backup(&vault, "restore"));
+    assert_eq!(restored["blocks"], 6);
+    assert_eq!(shortened(&restored), expected);
+    let text =
+        String::from_utf8(spawn(&target, &backup(&vault, "restore")).wait_with_output().unwrap().stdout).unwrap();
+    assert!(text.contains(" lost ") && text.contains(" evicted ") && !text.contains("whole"), "{text}");
     let ns = engine(&target).await;
     assert_eq!(ns.sessions().tokens_all("lost", &patient()).await.unwrap().ids, token_ids(1, 0..3));
     assert_session(&ns, "whole", &[(3, 0..3)]).await;

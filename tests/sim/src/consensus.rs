@@ -14,8 +14,10 @@ use kvkeep_raft::{
 use parking_lot::{Mutex, RwLock};
 
 use crate::Bug;
+use crate::kubernetes::send_raft;
 use crate::machine::SessionMachine;
 use crate::network::Cluster;
+use crate::node::Host;
 use crate::world::World;
 
 /// As in `kvstore/node/src/catalogue/consensus.rs`.
@@ -93,7 +95,7 @@ impl SimGroup {
         }
     }
 
-    fn receive(&self, message: Message) {
+    pub fn receive(&self, message: Message) {
         self.handle.receive(message);
         self.events.set();
     }
@@ -175,27 +177,33 @@ impl StateMachine for Machine {
 /// Sends raft's messages through the simulated network.
 pub struct Transport {
     pub cluster: Arc<Cluster>,
-    pub member: MemberId,
+    pub host: Host,
 }
 
 impl RaftTransport for Transport {
     fn send(&self, id: RaftGroupId, messages: Vec<Message>) {
         for message in messages {
+            if let Some(server) = &self.host.server {
+                send_raft(server, id, message);
+                continue;
+            }
             let to = MemberId(message.to);
             if message.get_msg_type() != MessageType::MsgPropose && self.cluster.world.chance(1) {
                 let again = message.clone();
-                self.cluster.send(self.member, to, move |node| async move { node.group(id).receive(again) });
+                self.cluster.send(self.host.process, to, move |node| async move { node.group(id).receive(again) });
             }
-            self.cluster.send(self.member, to, move |node| async move { node.group(id).receive(message) });
+            self.cluster.send(self.host.process, to, move |node| async move { node.group(id).receive(message) });
         }
     }
 
     fn open_snapshot(&self, id: RaftGroupId, to: NodeId) -> kvkeep_raft::error::Result<Box<dyn SnapshotSink>> {
-        let to = MemberId(to.number());
-        let is_cut = self.cluster.links.lock().cut.contains(&(self.member, to))
-            || self.cluster.world.chance(20)
-            || self.cluster.is_refused(self.member, to);
-        let node = self.cluster.nodes.lock().get(&to).cloned().filter(|_| !is_cut);
+        let from = self.host.process;
+        let node = self.cluster.route(from, MemberId(to.number())).and_then(|to| {
+            let is_cut = self.cluster.links.lock().cut.contains(&(from, to))
+                || self.cluster.world.chance(20)
+                || self.cluster.is_refused(from, to);
+            self.cluster.nodes.lock().get(&to).cloned().filter(|_| !is_cut)
+        });
         let Some(node) = node else {
             return Err(kvkeep_raft::Error::new(kvkeep_raft::ErrorKind::Io, "the member cannot be reached"));
         };

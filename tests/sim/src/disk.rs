@@ -1,6 +1,7 @@
 //! The blocks of a node: the product's directory in memory, and a disk that stays when the node crashes.
 
 use std::collections::BTreeMap;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -13,6 +14,7 @@ use kvkeep_core::{
     WeightsVersion,
 };
 use kvkeep_raft::MemLog;
+use kvkeep_raft::store::{Keyspace, LogStore as _, WriteOp};
 use parking_lot::Mutex;
 
 use crate::world::World;
@@ -100,6 +102,19 @@ impl Disk {
     pub fn durable(&self) -> Vec<Digest> {
         let blocks = self.blocks.lock();
         blocks.iter().filter(|(_, p)| p.durability == Durability::Durable).map(|(digest, _)| *digest).collect()
+    }
+
+    /// Copies the disk, including what was not synced.
+    pub fn snapshot(&self) -> Self {
+        let log = MemLog::new();
+        for keyspace in [Keyspace::Meta, Keyspace::Log, Keyspace::State] {
+            let mut copy = |key: &[u8], value: &[u8]| {
+                log.tamper(WriteOp::Put(keyspace, key.to_vec(), value.to_vec()));
+                ControlFlow::Continue(())
+            };
+            self.log.scan(keyspace, &[], &mut copy).expect("the log is in memory");
+        }
+        Self { log: Arc::new(log), is_full: AtomicBool::new(false), blocks: Mutex::new(self.blocks.lock().clone()) }
     }
 
     /// Removes all blocks. The raft log stays.

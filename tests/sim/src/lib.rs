@@ -16,6 +16,7 @@
 //! history   at the end: the results of all calls are linearizable
 //! disasters another scenario: backups, rebuilds, wrong clocks and a second cluster
 //! admin     another scenario: an admin who makes mistakes, and nodes that join and vanish
+//! kubernetes another scenario: an orchestrator that moves pods, loses and clones volumes, and sets a wrong clock
 //! ```
 
 mod admin;
@@ -23,6 +24,7 @@ mod consensus;
 mod disasters;
 mod disk;
 pub mod history;
+mod kubernetes;
 #[expect(dead_code, reason = "no simulated reply describes its session")]
 #[path = "../../../kvstore/node/src/sessions/machine.rs"]
 mod machine;
@@ -53,6 +55,7 @@ use crate::admin::Admin;
 use crate::disasters::Disasters;
 use crate::disk::Disk;
 use crate::history::Call;
+use crate::kubernetes::Pods;
 use crate::network::{Cluster, Links, Site};
 use crate::node::{GROUP, SimNode, raft_node};
 use crate::ports::SimArchive;
@@ -117,6 +120,16 @@ pub enum Bug {
     HastyVotes,
     /// Two removals can each rely on the node that the other one removes.
     RacingRemovals,
+    /// A pod is ready as soon as it is open, and the copies of a lost volume are replaced only after ten minutes.
+    ReadyAtOnce,
+    /// The leader stamps and expires by its own wall clock.
+    LeadersClock,
+    /// The first server of `--join` begins a cluster unless it can join one within five seconds.
+    LoneFounder,
+    /// The address in the catalogue overwrites the one that a node has reported.
+    CatalogueAddress,
+    /// Servers do not say how far their data folders have come.
+    UnmarkedFolders,
 }
 
 impl Bug {
@@ -146,6 +159,8 @@ pub enum Scenario {
     Disasters,
     /// Nodes that come and go, and an admin.
     Admin,
+    /// Pods, and an orchestrator that acts as soon as their probes allow.
+    Kubernetes,
 }
 
 /// The result of one seed.
@@ -190,29 +205,41 @@ pub fn run(seed: u64, scenario: Scenario, bug: Option<Bug>, is_verbose: bool) ->
         return report(1, *calls.lock(), result);
     }
     let has_admin = scenario == Scenario::Admin;
-    let count = if has_admin { admin::MAX_NODES } else { VOTERS + world.random(3) };
+    let has_pods = scenario == Scenario::Kubernetes;
+    let count = match scenario {
+        Scenario::Admin => admin::MAX_NODES,
+        Scenario::Kubernetes => kubernetes::MAX_PROCESSES,
+        _ => VOTERS + world.random(3),
+    };
     let members: Vec<MemberId> = (1..=count).map(MemberId).collect();
     let cluster = Arc::new(Cluster {
         world: Arc::clone(&world),
         bug,
         archive: archive.clone(),
         texts,
-        disks: members.iter().map(|node| (*node, Arc::new(Disk::default()))).collect(),
+        disks: members.iter().filter(|_| !has_pods).map(|node| (*node, Arc::new(Disk::default()))).collect(),
         sites: members.iter().map(|node| (*node, Site::draw(&world))).collect(),
         links: Mutex::new(Links::default()),
         nodes: Mutex::default(),
         leaving: Mutex::default(),
-        roster: has_admin.then(Mutex::default),
+        roster: (has_admin || has_pods).then(Mutex::default),
+        pods: has_pods.then(Pods::default),
         promises: Mutex::new(Promises::default()),
     });
     let clients = Clients::new(Arc::clone(&cluster));
     let check = || {
         let mut promises = cluster.promises.lock();
-        promises.check(&cluster.disks);
+        match &cluster.pods {
+            Some(pods) => promises.check(&pods.disks.lock()),
+            None => promises.check(&cluster.disks),
+        }
         promises.broken.take()
     };
     let result = if has_admin {
         execute(&world, Admin::new(&cluster, &clients).play(), check)
+    } else if has_pods {
+        let playing = kubernetes::play(Arc::clone(&cluster), Arc::clone(&clients));
+        execute(&world, async move { playing.await.err() }, check)
     } else {
         create_group(&cluster.disks);
         members.iter().for_each(|node| SimNode::start(&cluster, *node));
@@ -220,6 +247,7 @@ pub fn run(seed: u64, scenario: Scenario, bug: Option<Bug>, is_verbose: bool) ->
     };
     // Nodes and cluster refer to each other.
     cluster.nodes.lock().clear();
+    cluster.pods.iter().for_each(Pods::clear);
     let nodes = cluster.roster.as_ref().map_or(members.len(), |roster| roster.lock().joined());
     report(nodes, clients.history.lock().answered(), result)
 }

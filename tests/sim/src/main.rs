@@ -33,6 +33,9 @@ struct Args {
     /// Add an admin who drains, removes and restores any node, and nodes that join and vanish
     #[arg(long, conflicts_with_all = ["archive", "disasters"])]
     admin: bool,
+    /// Let an orchestrator move pods, lose and clone their volumes and set a wrong clock, as soon as the probes allow
+    #[arg(long, conflicts_with_all = ["archive", "disasters", "admin"])]
+    kubernetes: bool,
     /// Write the results of all seeds to this file
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
@@ -54,6 +57,7 @@ impl Args {
             Self { archive: true, .. } => (Scenario::Archive, " --archive"),
             Self { disasters: true, .. } => (Scenario::Disasters, " --disasters"),
             Self { admin: true, .. } => (Scenario::Admin, " --admin"),
+            Self { kubernetes: true, .. } => (Scenario::Kubernetes, " --kubernetes"),
             _ => (Scenario::Replicas, ""),
         }
     }

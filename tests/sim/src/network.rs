@@ -14,10 +14,11 @@ use tokio::sync::oneshot;
 use crate::Bug;
 use crate::admin::Roster;
 use crate::disk::Disk;
+use crate::kubernetes::Pods;
 use crate::node::SimNode;
 use crate::ports::{SimArchive, Texts};
 use crate::promises::Promises;
-use crate::world::World;
+use crate::world::{ProcessId, World};
 
 /// How the messages between nodes travel.
 #[derive(Clone, Debug)]
@@ -64,28 +65,43 @@ pub struct Cluster {
     pub archive: Option<Arc<SimArchive>>,
     /// The token ids.
     pub texts: Arc<Texts>,
-    /// The disks, which stay when a node crashes.
+    /// The disks, which stay when a node crashes. On Kubernetes, the pods have them instead.
     pub disks: BTreeMap<MemberId, Arc<Disk>>,
     /// Where the nodes are.
-    pub sites: BTreeMap<MemberId, Site>,
+    pub sites: BTreeMap<ProcessId, Site>,
     /// The links.
     pub links: Mutex<Links>,
     /// The nodes that run.
-    pub nodes: Mutex<BTreeMap<MemberId, Arc<SimNode>>>,
+    pub nodes: Mutex<BTreeMap<ProcessId, Arc<SimNode>>>,
     /// Members that are to be removed.
     pub leaving: Mutex<BTreeSet<MemberId>>,
     /// The truth about the members, if an admin changes them.
     pub roster: Option<Mutex<Roster>>,
+    /// The pods, if the cluster runs on Kubernetes.
+    pub pods: Option<Pods>,
     /// Compares the acknowledged appends with the disks.
     pub promises: Mutex<Promises>,
 }
 
 impl Cluster {
-    /// Sends a message: node `to` runs `receive`. Returns `false` if it is certainly lost.
+    /// The process that another one reaches when it calls a member.
+    pub fn route(&self, from: ProcessId, to: MemberId) -> Option<ProcessId> {
+        self.pods.as_ref().map_or(Some(to), |pods| pods.route(from, to))
+    }
+
+    /// Draws the time that a message takes.
+    pub fn latency(&self, from: ProcessId, to: ProcessId) -> Duration {
+        // Few messages are much slower than the others.
+        let slow = if self.world.chance(2) { 20 } else { 1 };
+        let max_delay_ms = self.links.lock().max_delay_ms;
+        self.sites[&from].delay + self.sites[&to].delay + self.world.random_ms(0, max_delay_ms * slow)
+    }
+
+    /// Sends a message: `to` runs `receive`, unless the message is lost.
     pub fn send<F: Future<Output = ()> + Send + 'static>(
         self: &Arc<Self>,
-        from: MemberId,
-        to: MemberId,
+        from: ProcessId,
+        to: ProcessId,
         receive: impl FnOnce(Arc<SimNode>) -> F + Send + 'static,
     ) {
         let links = self.links.lock().clone();
@@ -102,9 +118,7 @@ impl Cluster {
             }
             return;
         }
-        // Few messages are much slower than the others.
-        let slow = if world.chance(2) { 20 } else { 1 };
-        let delay = self.sites[&from].delay + self.sites[&to].delay + world.random_ms(0, links.max_delay_ms * slow);
+        let delay = self.latency(from, to);
         let cluster = Arc::clone(self);
         world.spawn(None, async move {
             cluster.world.sleep(delay).await;
@@ -118,11 +132,12 @@ impl Cluster {
     /// Lets another node answer a request. `None`: the request or the answer was lost.
     pub async fn call<T: Send + 'static, F: Future<Output = T> + Send + 'static>(
         self: &Arc<Self>,
-        from: MemberId,
+        from: ProcessId,
         to: MemberId,
         timeout: Duration,
         serve: impl FnOnce(Arc<SimNode>) -> F + Send + 'static,
     ) -> Option<T> {
+        let to = self.route(from, to)?;
         let (answer, reply) = oneshot::channel();
         let cluster = Arc::clone(self);
         self.send(from, to, move |node| async move {
@@ -133,21 +148,19 @@ impl Cluster {
     }
 
     /// Ends a node, which loses what it has not synced. Returns whether it ran.
-    pub fn cut_power(&self, node: MemberId) -> bool {
-        if self.nodes.lock().remove(&node).is_none() {
-            return false;
-        }
-        self.world.crash(node);
-        let log = &self.disks[&node].log;
+    pub fn cut_power(&self, process: ProcessId) -> bool {
+        let Some(node) = self.nodes.lock().remove(&process) else { return false };
+        self.world.crash(process);
+        let log = &node.host.disk.log;
         log.cut(self.world.random(log.unsynced() as u64 + 1) as usize);
         if let Some(roster) = &self.roster {
-            roster.lock().stopped(node, self.world.now());
+            roster.lock().stopped(node.member, self.world.now());
         }
         true
     }
 
     /// Whether one of two nodes has no connection to the other, because that one has left the cluster.
-    pub fn is_refused(&self, one: MemberId, other: MemberId) -> bool {
+    pub fn is_refused(&self, one: ProcessId, other: ProcessId) -> bool {
         let nodes = self.nodes.lock();
         let membership = |node| nodes.get(&node)?.membership.as_ref();
         membership(one).zip(membership(other)).is_some_and(|(one, other)| one.refuses(other) || other.refuses(one))

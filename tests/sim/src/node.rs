@@ -23,15 +23,17 @@ use kvkeep_raft::settings::ELECTION_TICKS;
 use kvkeep_raft::{GroupHandle, Journal, MultiRaft, NodeId, RaftGroupId, RaftSettings};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 
-use crate::Bug;
 use crate::admin::SimMembership;
 use crate::consensus::{Machine, Signal, SimGroup, Transport};
-use crate::disk::{Blocks, HANDLE, part};
+use crate::disk::{Blocks, Disk, HANDLE, part};
+use crate::kubernetes::Server;
 use crate::machine::{AppliedChange, SessionMachine};
 use crate::network::Cluster;
 use crate::peers::Peers;
 use crate::ports::{SimMachine, namespace, wall_clock_ms};
 use crate::promises::COPIES;
+use crate::world::ProcessId;
+use crate::{Bug, kubernetes};
 
 /// The raft group of the sessions.
 pub const GROUP: RaftGroupId = RaftGroupId::ZERO;
@@ -48,10 +50,21 @@ pub fn raft_node(node: MemberId) -> NodeId {
     NodeId::new(node.0).expect("members are counted from 1")
 }
 
+/// What a node runs on.
+#[derive(Clone)]
+pub struct Host {
+    pub process: ProcessId,
+    pub member: MemberId,
+    pub disk: Arc<Disk>,
+    /// On Kubernetes, the rest of its process.
+    pub server: Option<Arc<Server>>,
+}
+
 /// A node from its start to its crash.
 pub struct SimNode {
     /// Its number.
     pub member: MemberId,
+    pub host: Host,
     /// The cluster.
     pub cluster: Arc<Cluster>,
     /// Its blocks.
@@ -75,18 +88,31 @@ pub struct SimNode {
 impl SimNode {
     /// Starts a node with what is on its disk.
     pub fn start(cluster: &Arc<Cluster>, member: MemberId) {
-        let (world, disk) = (Arc::clone(&cluster.world), Arc::clone(&cluster.disks[&member]));
+        Self::start_on(
+            cluster,
+            Host { process: member, member, disk: Arc::clone(&cluster.disks[&member]), server: None },
+        );
+    }
+
+    /// The same on any host.
+    pub fn start_on(cluster: &Arc<Cluster>, host: Host) -> Arc<Self> {
+        let Host { process, member, disk, server } = host.clone();
+        let world = Arc::clone(&cluster.world);
         let journal = Journal::open(disk.log.clone(), raft_node(member)).expect("the raft log can be opened");
         let journal = Arc::new(journal);
         // The clocks of the nodes differ.
         let (clock, ahead_ms) = (Arc::clone(&world), clock_error_ms(member));
+        let stamp = move || match &server {
+            Some(server) => server.clock.times().stamp_ms,
+            None => wall_clock_ms(&clock, ahead_ms),
+        };
         let settings = RaftSettings {
             tick: Duration::from_millis(TICK_MS),
             election_ticks: ELECTION_TICKS + 1,
             max_log_entries: MAX_LOG_ENTRIES,
-            ..RaftSettings::new(raft_node(member), Arc::new(move || wall_clock_ms(&clock, ahead_ms)))
+            ..RaftSettings::new(raft_node(member), Arc::new(stamp))
         };
-        let transport = Arc::new(Transport { cluster: Arc::clone(cluster), member });
+        let transport = Arc::new(Transport { cluster: Arc::clone(cluster), host: host.clone() });
         let mut engine = MultiRaft::new(Arc::clone(&journal), settings, transport);
         let sessions = Arc::new(RwLock::new(SessionTable::default()));
         let machine = Machine {
@@ -98,11 +124,12 @@ impl SimNode {
         let handle = engine.open(GROUP, Box::new(machine)).expect("the group can be opened");
         let raft_events = Arc::<Signal>::default();
         let group = SimGroup { handle, events: Arc::clone(&raft_events), world: Arc::clone(&world) };
-        let peers = Peers::start(cluster, member);
+        let peers = Peers::start(cluster, &host);
         let membership =
             cluster.roster.is_some().then(|| SimMembership::start(cluster, &mut engine, &group, &sessions, &peers));
         let node = Arc::new(Self {
             member,
+            host,
             cluster: Arc::clone(cluster),
             blocks: Blocks::open(Arc::clone(&world), disk),
             group,
@@ -119,18 +146,20 @@ impl SimNode {
         if let Some(archive) = &cluster.archive {
             node.lifecycle.get_or_init(|| Arc::downgrade(&archive.start(node.clone())));
         }
-        cluster.nodes.lock().insert(member, Arc::clone(&node));
-        world.spawn(Some(member), Arc::clone(&node).run_raft(engine, journal));
-        world.spawn(Some(member), async move {
+        cluster.nodes.lock().insert(process, Arc::clone(&node));
+        let started = Arc::clone(&node);
+        world.spawn(Some(process), Arc::clone(&node).run_raft(engine, journal));
+        world.spawn(Some(process), async move {
             // A new member waits for its first state.
             let world = &node.cluster.world;
             while node.raft().applied() == 0 || node.membership.as_ref().is_some_and(|m| !m.is_open()) {
                 world.sleep(Duration::from_millis(10)).await;
             }
-            world.spawn(Some(member), complete_replicas(Arc::clone(&node)));
-            world.spawn(Some(member), place_replicas(Arc::clone(&node)));
-            world.spawn(Some(member), Arc::clone(&node).collect_garbage());
+            world.spawn(Some(process), complete_replicas(Arc::clone(&node)));
+            world.spawn(Some(process), place_replicas(Arc::clone(&node)));
+            world.spawn(Some(process), Arc::clone(&node).collect_garbage());
         });
+        started
     }
 
     /// Returns its lifecycle and the deadline for a call, if the cluster has an archive.
@@ -208,7 +237,7 @@ impl SimNode {
         node: MemberId,
         serve: impl FnOnce(Arc<Self>) -> F + Send + 'static,
     ) -> Result<T, NotStored> {
-        let answer = self.cluster.call(self.member, node, REPLICATE_TIMEOUT, serve).await;
+        let answer = self.cluster.call(self.host.process, node, REPLICATE_TIMEOUT, serve).await;
         answer.ok_or(NotStored::Silent)?.map_err(NotStored::Refused)
     }
 
@@ -274,7 +303,7 @@ impl SimMachine for SimNode {
         for other in Vec::from_iter(self.cluster.disks.keys().copied()) {
             if other != self.member && !self.blocks.has(&digest) {
                 let serve = move |node: Arc<Self>| async move { node.blocks.has(&digest) };
-                match self.cluster.call(self.member, other, Duration::from_secs(1), serve).await {
+                match self.cluster.call(self.host.process, other, Duration::from_secs(1), serve).await {
                     Some(true) => self.blocks.put(digest),
                     answer => is_certain &= answer.is_some(),
                 }
@@ -363,13 +392,18 @@ impl SessionLog for SimNode {
         Some(page)
     }
 
+    fn stored_page(&self, from: &mut Bound<SessionName>) -> Option<NamedSessions> {
+        let page: NamedSessions =
+            self.read(|all| all.from(from.clone()).take(3).map(|(name, s)| (name.clone(), Arc::clone(s))).collect());
+        *from = Bound::Excluded(page.last()?.0.clone());
+        Some(page)
+    }
+
     fn led_page(&self, from: &mut Bound<SessionName>) -> Option<NamedSessions> {
         if !self.raft().leads() {
             return None;
         }
-        let mut page: NamedSessions =
-            self.read(|all| all.from(from.clone()).take(3).map(|(name, s)| (name.clone(), Arc::clone(s))).collect());
-        *from = Bound::Excluded(page.last()?.0.clone());
+        let mut page = self.stored_page(from)?;
         if self.cluster.bug == Some(Bug::EarlyRemoval) {
             let replicas = page.iter_mut().flat_map(|(_, session)| &mut Arc::make_mut(session).replicas);
             replicas.for_each(|replica| replica.incomplete_since = 0);
@@ -447,7 +481,8 @@ impl LocalBlocks for SimNode {
             let serve = move |node: Arc<Self>| async move { node.blocks.has(&digest) };
             // A server makes four attempts of 250 ms.
             let timeout = Duration::from_secs(1);
-            if source == self.member || self.cluster.call(self.member, source, timeout, serve).await != Some(true) {
+            if source == self.member || self.cluster.call(self.host.process, source, timeout, serve).await != Some(true)
+            {
                 return Err(Error::new(ErrorKind::Unavailable, "the other node does not have the part any more"));
             }
             self.blocks.put(digest);
@@ -493,7 +528,7 @@ impl OtherNodes for SimNode {
     }
 
     fn replace_after(&self) -> Duration {
-        REPLACE_AFTER
+        if self.host.server.is_some() { kubernetes::REPLACE_AFTER } else { REPLACE_AFTER }
     }
 
     fn members(&self) -> Members {

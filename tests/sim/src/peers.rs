@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 
 use crate::Bug;
 use crate::network::Cluster;
+use crate::node::Host;
 
 const HEARTBEAT_EVERY: Duration = Duration::from_millis(500);
 /// The default of `cluster.lookup_timeout_ms`.
@@ -20,6 +21,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_millis(10);
 /// One node's view of the cluster, from its start to its crash.
 pub struct Peers {
     own: MemberId,
+    pub host: Host,
     cluster: Arc<Cluster>,
     started: Duration,
     health: Mutex<BTreeMap<MemberId, PeerHealth>>,
@@ -29,11 +31,16 @@ pub struct Peers {
 
 impl Peers {
     /// The view of a node that has heard nothing yet.
-    pub fn start(cluster: &Arc<Cluster>, own: MemberId) -> Arc<Self> {
+    pub fn start(cluster: &Arc<Cluster>, host: &Host) -> Arc<Self> {
         let (health, is_verified) = Default::default();
         let started = cluster.world.now();
-        let peers = Arc::new(Self { own, cluster: Arc::clone(cluster), started, health, is_verified });
-        cluster.world.spawn(Some(own), Arc::clone(&peers).send_heartbeats());
+        let own = host.member;
+        let peers =
+            Arc::new(Self { own, host: host.clone(), cluster: Arc::clone(cluster), started, health, is_verified });
+        // A pod sends them over its connections.
+        if host.server.is_none() {
+            cluster.world.spawn(Some(own), Arc::clone(&peers).send_heartbeats());
+        }
         peers
     }
 
@@ -47,11 +54,12 @@ impl Peers {
         self.cluster.disks.keys().take(joined).copied().filter(|node| *node != self.own)
     }
 
-    fn status(&self) -> NodeStatus {
-        let is_full = self.cluster.disks[&self.own].is_full.load(Ordering::Relaxed);
+    /// What this node says in a heartbeat.
+    pub fn status(&self) -> NodeStatus {
+        let is_full = self.host.disk.is_full.load(Ordering::Relaxed);
         NodeStatus {
             free_bytes: if is_full { 0 } else { 1 + self.cluster.world.random(100) },
-            location: self.cluster.sites[&self.own].location,
+            location: self.cluster.sites[&self.host.process].location,
             checked: self.is_verified.load(Ordering::Relaxed),
             uptime: Some(self.now()),
             ..NodeStatus::default()
@@ -65,17 +73,24 @@ impl Peers {
             for to in self.others() {
                 let is_cut_off =
                     self.cluster.links.lock().cut.contains(&(from, to)) || !self.cluster.nodes.lock().contains_key(&to);
-                self.health.lock().entry(to).or_default().set_cut_off(is_cut_off);
+                self.set_cut_off(to, is_cut_off);
                 if self.cluster.roster.as_ref().is_some_and(|roster| roster.lock().is_gone(to)) {
                     continue;
                 }
-                self.cluster.send(from, to, move |node| async move {
-                    let now = node.peers.now();
-                    node.peers.health.lock().entry(from).or_default().heartbeat(now, status);
-                });
+                self.cluster.send(from, to, move |node| async move { node.peers.heard(from, status) });
             }
             self.cluster.world.sleep(HEARTBEAT_EVERY).await;
         }
+    }
+
+    /// A heartbeat has arrived.
+    pub fn heard(&self, from: MemberId, status: NodeStatus) {
+        self.health.lock().entry(from).or_default().heartbeat(self.now(), status);
+    }
+
+    /// Notes whether the last attempt to connect to a node has failed.
+    pub fn set_cut_off(&self, node: MemberId, is_cut_off: bool) {
+        self.health.lock().entry(node).or_default().set_cut_off(is_cut_off);
     }
 
     /// Looks up prefixes on all other nodes that were not late, as the engines of a busy host would.

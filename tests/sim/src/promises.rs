@@ -231,7 +231,8 @@ impl Promises {
         self.losses.push(moment);
         let Some(session) = self.sessions.get(name) else { return };
         for digest in needed(session) {
-            let found = session.replicas.iter().filter(|replica| disks[&replica.node].has_durable(&digest)).count();
+            let holders = session.replicas.iter().filter_map(|replica| disks.get(&replica.node));
+            let found = holders.filter(|disk| disk.has_durable(&digest)).count();
             let copies = self.copies.entry((session.uid, digest)).or_default();
             *copies = found.min(*copies);
         }
@@ -261,10 +262,14 @@ impl Promises {
 
     /// Describes an acknowledged block for which `is_lost` holds, although fewer disks were lost than it had copies.
     pub fn find_lost(&self, is_lost: impl Fn(&Session, &Digest) -> bool) -> Option<String> {
+        self.find_acknowledged(|session, digest| self.copies[&(session.uid, *digest)] > 0 && is_lost(session, digest))
+    }
+
+    /// Describes an acknowledged block for which `is_lost` holds, however many disks were lost.
+    pub fn find_acknowledged(&self, is_lost: impl Fn(&Session, &Digest) -> bool) -> Option<String> {
         self.sessions.iter().find_map(|(name, session)| {
-            let is_promised = |key| self.acknowledged.contains(&key) && self.copies[&key] > 0;
-            let lost =
-                needed(session).find(|digest| is_promised((session.uid, *digest)) && is_lost(session, digest))?;
+            let lost = needed(session)
+                .find(|digest| self.acknowledged.contains(&(session.uid, *digest)) && is_lost(session, digest))?;
             Some(format!("block {} of session {} with the replicas {:?}", number(&lost), name.id, session.replicas))
         })
     }

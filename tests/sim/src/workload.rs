@@ -15,6 +15,7 @@ use tokio::sync::oneshot;
 
 use crate::disk::{HANDLE, digest, number};
 use crate::history::{Answer, Call, History};
+use crate::kubernetes::WEEK_MS;
 use crate::network::{Cluster, Links};
 use crate::node::SimNode;
 use crate::ports::{SimMachine as _, unknown};
@@ -154,6 +155,7 @@ impl Clients {
     pub fn any_node(&self) -> Option<Arc<SimNode>> {
         let mut nodes: Vec<_> = self.cluster.nodes.lock().values().cloned().collect();
         nodes.retain(|node| node.membership.as_ref().is_none_or(|membership| membership.takes_clients()));
+        nodes.retain(|node| node.host.server.as_ref().is_none_or(|server| !server.witness.is_outdated()));
         self.cluster.world.pick(&nodes)
     }
 
@@ -165,12 +167,12 @@ impl Clients {
     ) -> Option<T> {
         let (answer, reply) = oneshot::channel();
         let running = run(Arc::clone(node));
-        self.cluster.world.spawn(Some(node.member), async move { drop(answer.send(running.await)) });
+        self.cluster.world.spawn(Some(node.host.process), async move { drop(answer.send(running.await)) });
         self.cluster.world.timeout(CLIENT_TIMEOUT, reply).await?.ok()
     }
 
     /// Makes a call through any node. `None`: it is unknown whether it had an effect.
-    async fn call(&self, id: &str, call: Call) -> Option<Answer> {
+    pub async fn call(&self, id: &str, call: Call) -> Option<Answer> {
         let node = self.any_node()?;
         self.call_through(&node, id, call).await
     }
@@ -219,7 +221,8 @@ async fn open(
     // A fork has the durability of its parent.
     let durability =
         from.is_none().then(|| if name.id.as_str() == "s3" { Durability::Cached } else { Durability::Durable });
-    let declared = Declared { durability, ..Declared::default() };
+    let ttl_ms = if node.host.server.is_some() { WEEK_MS } else { 0 };
+    let declared = Declared { durability, ttl_ms, ..Declared::default() };
     let open = SessionCommand::Open {
         name,
         tenant: TenantId(0),

@@ -11,6 +11,9 @@ use futures_util::future::{Either, select};
 use kvkeep_core::MemberId;
 use parking_lot::Mutex;
 
+/// Identifies the tasks of a running node. It is the node's number, except on Kubernetes, where several processes can claim that.
+pub type ProcessId = MemberId;
+
 type BoxedTask = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// The time, the random numbers, and the tasks that are to be started or ended.
@@ -27,9 +30,9 @@ struct WorldState {
     random: u64,
     timers: BTreeMap<(Duration, u64), Waker>,
     last_timer: u64,
-    spawned: Vec<(Option<MemberId>, BoxedTask)>,
-    crashed: Vec<MemberId>,
-    paused: BTreeSet<MemberId>,
+    spawned: Vec<(Option<ProcessId>, BoxedTask)>,
+    crashed: Vec<ProcessId>,
+    paused: BTreeSet<ProcessId>,
     trace: u64,
 }
 
@@ -105,19 +108,19 @@ impl World {
     }
 
     /// Starts a task. It ends when its node crashes, and stands still while its node is paused.
-    pub fn spawn(&self, node: Option<MemberId>, task: impl Future<Output = ()> + Send + 'static) {
+    pub fn spawn(&self, node: Option<ProcessId>, task: impl Future<Output = ()> + Send + 'static) {
         self.state.lock().spawned.push((node, Box::pin(task)));
     }
 
     /// Ends all tasks of a node, wherever they wait.
-    pub fn crash(&self, node: MemberId) {
+    pub fn crash(&self, node: ProcessId) {
         let mut state = self.state.lock();
         state.crashed.push(node);
         state.paused.remove(&node);
     }
 
     /// Stops the tasks of a node, or continues them.
-    pub fn pause(&self, node: MemberId, is_paused: bool) {
+    pub fn pause(&self, node: ProcessId, is_paused: bool) {
         let mut state = self.state.lock();
         let _ = if is_paused { state.paused.insert(node) } else { state.paused.remove(&node) };
     }
@@ -154,7 +157,7 @@ impl Wake for TaskWaker {
 }
 
 struct RunningTask {
-    node: Option<MemberId>,
+    node: Option<ProcessId>,
     future: BoxedTask,
     waker: Waker,
 }

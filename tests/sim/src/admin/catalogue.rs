@@ -55,7 +55,7 @@ impl MemberMachine {
         let running = self.cluster.nodes.lock();
         let mut promises = self.cluster.promises.lock();
         let lost = promises.find_lost(|_, digest| {
-            let has = |node: &MemberId| self.cluster.disks[node].has_durable(digest);
+            let has = |node: &MemberId| self.cluster.disks.get(node).is_some_and(|disk| disk.has_durable(digest));
             has(&removed) && !members.iter().any(|node| running.contains_key(node) && has(node))
         });
         if let Some(lost) = lost {

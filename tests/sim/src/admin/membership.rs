@@ -53,7 +53,7 @@ impl SimMembership {
             left: Mutex::default(),
             alone_at: Mutex::default(),
         });
-        cluster.world.spawn(Some(membership.own()), Arc::clone(&membership).maintain());
+        cluster.world.spawn(Some(peers.host.process), Arc::clone(&membership).maintain());
         membership
     }
 
@@ -67,8 +67,13 @@ impl SimMembership {
         self.is_open() && (!is_removed(self.own(), &self.records()) || self.cluster.world.chance(20))
     }
 
+    /// Whether a node had left at the last comparison.
+    pub fn has_left(&self, node: MemberId) -> bool {
+        self.left.lock().contains(&node)
+    }
+
     pub fn refuses(&self, other: &Self) -> bool {
-        self.left.lock().contains(&other.own()) && other.groups[0].handle.applied() <= self.groups[0].handle.applied()
+        self.has_left(other.own()) && other.groups[0].handle.applied() <= self.groups[0].handle.applied()
     }
 
     /// The members for the placement of sessions, in random order.
@@ -153,6 +158,11 @@ impl MemberLog for SimMembership {
 
     fn observe(&self, record: &MemberRecord) -> ReplicaNode {
         let mut seen = self.peers.observe(record.id, record.draining);
+        // A node that has just joined has not been silent since the start of this one.
+        if let Some(server) = &self.peers.host.server {
+            let known_for = server.connections.known_since(record.id).map(|since| server.now() - since);
+            seen.silent_for = seen.silent_for.min(known_for.unwrap_or_default());
+        }
         // A node that has hardly run stays dead, so that this bug does not also give it a vote.
         if self.cluster.bug == Some(Bug::CountDead) && seen.status.uptime > Some(super::POD_LIFE) {
             seen.answers = true;

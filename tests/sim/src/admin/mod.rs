@@ -28,6 +28,7 @@ use parking_lot::{Mutex, MutexGuard};
 
 pub use self::membership::SimMembership;
 pub use self::roster::Roster;
+use crate::disk::Disk;
 use crate::history::Call;
 use crate::network::Cluster;
 use crate::node::{GROUP, SimNode, raft_node};
@@ -43,8 +44,31 @@ const POD_LIFE: Duration = Duration::from_secs(2);
 const CALM_TIME: Duration = Duration::from_secs(10);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 
-fn roster(cluster: &Cluster) -> MutexGuard<'_, Roster> {
+/// The truth about the members.
+pub fn roster(cluster: &Cluster) -> MutexGuard<'_, Roster> {
     cluster.roster.as_ref().expect("the cluster has an admin").lock()
+}
+
+/// Prepares the empty log of a node that has joined. The first node begins the cluster with its name and address.
+pub fn create_groups(cluster: &Cluster, disk: &Disk, node: MemberId, name: &str, address: &str) {
+    let journal = Journal::open(disk.log.clone(), raft_node(node)).expect("the log is empty");
+    let created = if node == MemberId::FIRST {
+        let first = MemberRecord {
+            id: node,
+            join_number: 0,
+            name: name.into(),
+            address: address.into(),
+            removed: false,
+            draining: false,
+        };
+        let state = vec![catalogue::stored(std::slice::from_ref(&first))];
+        roster(cluster).records.push(first);
+        let voters = [raft_node(node)];
+        journal.create(GROUP, &voters, &Vec::new()).and(journal.create(catalogue::group_id(), &voters, &state))
+    } else {
+        journal.join(GROUP).and(journal.join(catalogue::group_id()))
+    };
+    created.expect("the groups are new");
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -161,8 +185,8 @@ impl Admin {
     async fn run(&self, command: Command, node: MemberId) {
         let serve = move |log: Arc<SimMembership>| async move {
             match command {
-                Command::Drain => drain(&*log, node, true, COPIES).await.map(drop),
-                Command::CancelDrain => drain(&*log, node, false, COPIES).await.map(drop),
+                Command::Drain => drain(&*log, node, true).await.map(drop),
+                Command::CancelDrain => drain(&*log, node, false).await.map(drop),
                 Command::Restore => restore(&*log, node).await,
                 Command::Remove => {
                     let removal = Removal { log: &*log, node, copies: COPIES, needs_durability };
@@ -190,36 +214,16 @@ impl Admin {
     /// Starts a new node. If the answer is lost, the cluster can have a member that never runs.
     async fn join(&self) -> Option<MemberId> {
         let number = Some(self.joins.fetch_add(1, Ordering::Relaxed)).filter(|number| *number < MAX_NODES)?;
-        let node =
-            self.ask(|log| async move { admit(&*log, number, "node", "address", Duration::MAX).await }).await?.ok()?;
+        let node = self
+            .ask(|log| async move { admit(&*log, number, &format!("node-{number}"), "address", Duration::MAX).await })
+            .await?
+            .ok()?;
         self.start_new(node);
         Some(node)
     }
 
     fn start_new(&self, node: MemberId) {
-        let journal = Journal::open(self.cluster.disks[&node].log.clone(), raft_node(node)).expect("the log is empty");
-        let created = if node == MemberId::FIRST {
-            let first = MemberRecord {
-                id: node,
-                join_number: 0,
-                name: "node".into(),
-                address: "address".into(),
-                removed: false,
-                draining: false,
-            };
-            let records = &mut roster(&self.cluster).records;
-            records.push(first);
-            let voters = [raft_node(node)];
-            journal.create(GROUP, &voters, &Vec::new()).and(journal.create(
-                catalogue::group_id(),
-                &voters,
-                &vec![catalogue::stored(records)],
-            ))
-        } else {
-            journal.join(GROUP).and(journal.join(catalogue::group_id()))
-        };
-        created.expect("the groups are new");
-        drop(journal);
+        create_groups(&self.cluster, &self.cluster.disks[&node], node, "node", "address");
         self.cluster.world.log(|| format!("node {node} has joined"));
         SimNode::start(&self.cluster, node);
     }

@@ -13,7 +13,7 @@ pub struct Roster {
     pub(super) index: u64,
     /// The last entry that has removed a node.
     pub(super) last_removal: u64,
-    pub(super) records: Vec<MemberRecord>,
+    pub records: Vec<MemberRecord>,
     /// Nodes that will never run again.
     pub(super) gone: BTreeSet<MemberId>,
     /// When each node has stopped last.

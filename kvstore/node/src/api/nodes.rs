@@ -16,7 +16,7 @@ use super::members::MembersApi;
 use crate::catalogue::Registry;
 use crate::cluster::ClusterMember;
 use crate::sessions::Sessions;
-use crate::sessions::health::{SessionHealth, is_full_quota, problem};
+use crate::sessions::health::{SessionHealth, is_filled_by_tenants, problem};
 use votes::is_present;
 
 /// Serves the requests about the nodes of the cluster.
@@ -141,7 +141,7 @@ impl NodesApi {
         // What a tenant does to itself breaks no promise of the cluster, and must not hold up its maintenance.
         warnings.extend(of_tenants);
         for found in own {
-            let list = if is_full_quota(&found) { &mut warnings } else { &mut problems };
+            let list = if is_filled_by_tenants(&found) { &mut warnings } else { &mut problems };
             list.push(found);
         }
         let split_blocks = cluster.split_blocks.warning().map(|found| (cluster.connections.member().0, found));
@@ -149,7 +149,7 @@ impl NodesApi {
             warnings.push(problem(format!("node {node}: {}", found.problem), found.next_step));
         }
         for (node, found) in of_others.problems {
-            let list = if is_full_quota(&found) { &mut warnings } else { &mut problems };
+            let list = if is_filled_by_tenants(&found) { &mut warnings } else { &mut problems };
             list.push(problem(format!("node {node}: {}", found.problem), found.next_step));
         }
         warnings.extend(self.inspect_api.clock_watch.warnings());

@@ -44,7 +44,7 @@ pub(crate) fn problem(problem: impl Into<String>, next_step: impl Into<String>) 
 
 /// Whether a problem that a node has reported of itself concerns only the space that tenants have filled. Only its text shows that, since
 /// nodes of all releases send it among their other problems.
-pub(crate) fn is_full_quota(found: &v1::Problem) -> bool {
+pub(crate) fn is_filled_by_tenants(found: &v1::Problem) -> bool {
     found.problem.starts_with("tenant ")
 }
 

@@ -51,11 +51,11 @@ impl RemovedBlocks {
     /// Records those of some stored blocks of one namespace that durable sessions need.
     pub(super) async fn record(self: &Arc<Self>, digests: HashSet<Digest>) -> Result<()> {
         let stored = digests.iter().find_map(|digest| self.blocks.inventory.view(digest));
-        // A removal must not wait for a majority.
-        let (Some(handle), Some(_)) = (stored.map(|block| block.handle), self.group.consensus().leader()) else {
-            return Ok(());
-        };
-        self.group.consensus().barrier().await?;
+        let Some(handle) = stored.map(|block| block.handle) else { return Ok(()) };
+        // A removal that harms no session must not wait for a majority.
+        if self.group.consensus().leader().is_some() {
+            self.group.consensus().barrier().await?;
+        }
         let mut missing = spawn_walk(self, move |this| this.needed(handle.namespace, &digests)).await;
         if missing.is_empty() {
             return Ok(());

@@ -30,10 +30,6 @@ impl Api {
         let (Identity { role, token, .. }, tenant) = self.check_hello(connection.via, request).await?;
         let instance = convert::instance_from_proto(&request.instance_id)?;
         let hello = ClientHello { instance, tenant, role, is_node: false, is_untied: false, via: connection.via };
-        // An SDK with several servers pings them with hellos.
-        if connection.hello().is_some() {
-            self.mobile_clients.note();
-        }
         connection.say_hello(hello, token).await?;
         let reply = self.hello_reply(connection.via, tenant);
         tracing::debug!(client = %request.client, %instance, tenant = %reply.tenant, via = %connection.via, "hello");

@@ -69,8 +69,9 @@ async fn a_node_that_returns_empty_at_another_address_is_recognized_by_its_name(
     cluster.add();
     wait_until_ready(&cluster.nodes).await;
     cluster.nodes[1].kill();
-    wait_for_states(&cluster.nodes[0], &["serving", "unreachable", "removed", "serving"]).await;
     check_all(&cluster).await;
+    cluster.nodes[1].restart();
+    wait_for_states(&cluster.nodes[0], &["serving", "serving", "removed", "serving"]).await;
 }
 
 #[tokio::test]

@@ -166,6 +166,10 @@ service! {
         async fn hello(&self, request: Request<v1::HelloRequest>) -> GrpcResult<v1::HelloReply> {
             let (metadata, extensions, request) = request.into_parts();
             let connection: Arc<Connection> = extension(&extensions)?;
+            // An SDK with several servers pings them with further hellos.
+            if connection.hello().is_some() {
+                self.0.mobile_clients.note();
+            }
             let call = ArrivedCall::new(&self.0, &connection, CallHeaders(metadata.as_ref()), "Hello");
             call.hello(request).await.map(Response::new).map_err(refusal)
         }

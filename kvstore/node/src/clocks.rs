@@ -50,7 +50,8 @@ impl ClockWatch {
             catalogue: Arc::clone(catalogue),
             name: config.node_name.clone(),
         };
-        let newest_ms = group.stored().newest_ms();
+        // Without any session, no time is known to have passed, so blocks must wait for the voters too.
+        let newest_ms = group.stored().newest_ms().max(1);
         clock.decide(|clock, now, _| clock.see_stamp(newest_ms, false, now));
         watch.set_voters(&group.consensus().members_blocking()?);
         Ok(Arc::new(watch))

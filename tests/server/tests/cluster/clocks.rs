@@ -2,13 +2,15 @@
 
 use std::time::{Duration, SystemTime};
 
-use kvkeep_client::Call;
+use kvkeep_client::{Call, Put};
+use kvkeep_core::Durability;
+use kvkeep_tests::blocks::{found, put_of};
 use kvkeep_tests::clocks::{DAY, let_sessions_expire, open_for, set_clock, time_left, wait_for_clock_warnings};
 use kvkeep_tests::cluster::Cluster;
-use kvkeep_tests::{Node, Options};
+use kvkeep_tests::{Node, Options, payload};
 use kvkeep_waiting::eventually;
 
-use super::durable::namespace_on;
+use super::durable::{BYTES, namespace_on};
 
 fn add_with_clock(cluster: &mut Cluster, days: i64) {
     let mut node = cluster.next_node();
@@ -26,7 +28,7 @@ async fn leader(node: &Node) -> usize {
     .await
 }
 
-/// Restarts leaders until this node leads. Of two nodes, each can win the election that follows.
+/// Restarts leaders until this node leads.
 async fn let_lead(cluster: &mut Cluster, wanted: usize) {
     for _ in 0..100 {
         let at = leader(&cluster.nodes[wanted]).await;
@@ -34,11 +36,8 @@ async fn let_lead(cluster: &mut Cluster, wanted: usize) {
             return;
         }
         cluster.nodes[at].terminate().await;
-        // A node that has missed a change cannot take over from the next leader.
-        if cluster.nodes.len() > 2 {
-            let_sessions_expire(&namespace_on(&cluster.nodes[wanted]).await).await;
-        }
         cluster.nodes[at].restart();
+        cluster.wait_until_serving(3).await;
     }
     panic!("node {} does not become the leader", wanted + 1);
 }
@@ -119,4 +118,21 @@ async fn the_sessions_of_a_founder_with_a_wrong_clock_keep_their_time_to_live_wh
         let left = time_left(&ns, "week").await;
         assert!(left.is_some_and(|left| left > 6 * DAY), "{days}: {left:?}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_with_a_wrong_clock_keeps_its_blocks_when_it_starts_before_the_others() {
+    let mut cluster = Cluster::start(2, Options::default());
+    add_with_clock(&mut cluster, 30);
+    cluster.wait_for_voters(&[1, 2, 3]).await;
+    wait_for_clock_warnings(&cluster.nodes[2], &["node 3 (node-3) is 30 days ahead"]).await;
+    let keys = payload::prefix(1, 2);
+    let put = Put { ttl: Some(7 * DAY), ..put_of(&keys, BYTES, Durability::Durable) };
+    namespace_on(&cluster.nodes[2]).await.put(&put, &Call::default()).await.unwrap();
+    cluster.nodes.iter_mut().for_each(Node::kill);
+    cluster.nodes.iter_mut().rev().for_each(Node::restart);
+    cluster.wait_until_serving(3).await;
+    let ns = namespace_on(&cluster.nodes[2]).await;
+    let_sessions_expire(&ns).await;
+    assert_eq!(found(&ns, &keys, BYTES).await, keys.len());
 }

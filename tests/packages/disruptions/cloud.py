@@ -1,4 +1,4 @@
-"""What a cloud adds to Kubernetes: it provides and grows volumes, and keeps the logs of deleted pods."""
+"""What a cloud adds to Kubernetes: it provides, grows and deletes volumes, and keeps the logs of deleted pods."""
 
 import contextlib
 import shutil
@@ -39,7 +39,9 @@ class Cloud:
     def _run(self) -> None:
         while not self._ends.wait(0.5):
             _keep_logs()
-            for claim in kube.call("GET", kube.CLAIMS)["items"]:
+            claims = kube.call("GET", kube.CLAIMS)["items"]
+            _delete_volumes_without(claims)
+            for claim in claims:
                 if claim["status"]["phase"] == "Pending":
                     _provide(claim)
                 elif claim["status"]["capacity"] != claim["spec"]["resources"]["requests"]:
@@ -53,6 +55,13 @@ def _keep_logs() -> None:
             kept = KEPT_LOGS / f"{log.parts[-3].removeprefix('default_')}.{log.name}"
             if not kept.exists():
                 kept.hardlink_to(log)
+
+
+def _delete_volumes_without(claims: list[dict]) -> None:
+    claimed = {claim["metadata"]["uid"] for claim in claims}
+    for folder in Path("volumes").glob("*"):
+        if folder.name not in claimed:
+            shutil.rmtree(folder)
 
 
 def _provide(claim: dict) -> None:

@@ -44,6 +44,7 @@ class Release:
     def __exit__(self, *_: object) -> None:
         kube.run("helm", "uninstall", self.name)
         self.wait(lambda: not self.pods(), "the pods end")
+        kube.call("DELETE", f"{kube.CLAIMS}?labelSelector=app.kubernetes.io/instance={self.name}")
 
     def say(self, text: str) -> None:
         print(f"{time.strftime('%X')} {self.name}: {text}", flush=True)

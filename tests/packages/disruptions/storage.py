@@ -191,5 +191,5 @@ def run(name: str, seed: int, events: Callable[[Storage], None]) -> None:
                 lambda pod=pod: release.ctl(pod, "cluster", "status").returncode == 0,
                 "the cluster becomes healthy without an admin",
             )
-        release.say(f"all {writer.appends} acknowledged appends are intact, and {len(writer.failures)} attempts failed")
+        release.say(f"all {writer.appends} acknowledged appends are intact. Failed: {dict(writer.failed_kinds)}")
         require(not storage.failures_in_rollouts, "no append fails during a rollout", storage.failures_in_rollouts[:10])

@@ -3,6 +3,7 @@
 import random
 import threading
 import time
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from typing import Self
 
@@ -22,6 +23,7 @@ class Writer:
     def __init__(self, endpoints: list[str], seed: int) -> None:
         self.appends = 0
         self.failures: list[str] = []
+        self.failed_kinds = Counter[str]()
         self._endpoints = endpoints
         self._draw = random.Random(seed)
         self._acknowledged: dict[str, State] = {}
@@ -78,6 +80,7 @@ class Writer:
             engine.append(engine.open(name, is_private=False), name, self._unanswered[name])
         except kvkeep.Error as error:
             self.failures.append(f"{time.strftime('%X')} {name}: {error.kind}: {error}")
+            self.failed_kinds[error.kind] += 1
             return
         self._acknowledged[name] = self._unanswered.pop(name)
         self.appends += 1

@@ -96,27 +96,24 @@ pub async fn admit(
     address: &str,
     gone_after: Duration,
 ) -> Result<MemberId> {
-    let outcome =
-        match log.change(CatalogueCommand::AddMember { join_number, name: name.into(), address: address.into() }).await
-        {
-            Err(full) if full.kind() == ErrorKind::TooLarge && older_member(log).is_none() => {
-                let old = longest_gone(log, gone_after).await?.ok_or(full)?;
-                tracing::info!(node = %old, "a new node takes the place of one that is gone");
-                let replacing = log.change(CatalogueCommand::ReplaceMember {
-                    old,
-                    join_number,
-                    name: name.into(),
-                    address: address.into(),
-                });
-                replacing.await.map_err(|error| match error.kind() {
-                    ErrorKind::TooLarge => {
-                        Error::new(ErrorKind::Unavailable, "another node has taken the free place; try again")
-                    }
-                    _ => error,
-                })?
-            }
-            outcome => outcome?,
-        };
+    let add = |old| match old {
+        None => CatalogueCommand::AddMember { join_number, name: name.into(), address: address.into() },
+        Some(old) => CatalogueCommand::ReplaceMember { old, join_number, name: name.into(), address: address.into() },
+    };
+    let surplus = predecessors::surplus(&log.records(), name).filter(|_| older_member(log).is_none());
+    let outcome = match log.change(add(surplus)).await {
+        Err(full) if full.kind() == ErrorKind::TooLarge && older_member(log).is_none() => {
+            let old = longest_gone(log, gone_after).await?.ok_or(full)?;
+            tracing::info!(node = %old, "a new node takes the place of one that is gone");
+            log.change(add(Some(old))).await.map_err(|error| match error.kind() {
+                ErrorKind::TooLarge => {
+                    Error::new(ErrorKind::Unavailable, "another node has taken the free place; try again")
+                }
+                _ => error,
+            })?
+        }
+        outcome => outcome?,
+    };
     match outcome {
         CatalogueOutcome::Member(new) => predecessors::drain_for(log, new, name, address).await.map(|()| new),
         _ => Err(Error::new(ErrorKind::Conflict, "the catalogue returned an unexpected outcome")),

@@ -17,6 +17,9 @@ use super::removal::{IN_FLIGHT, POLL};
 use super::voters::LOST_AFTER;
 use crate::peer_health::SILENT_AFTER;
 
+/// Number of removed members of one name that the catalogue keeps. A pod without a lasting volume adds one with each start.
+const MAX_REMOVED: usize = 16;
+
 /// The other members that have this name.
 fn namesakes(log: &impl MemberLog, node: MemberId, name: &str) -> Vec<MemberRecord> {
     let mut records = log.records();
@@ -24,13 +27,17 @@ fn namesakes(log: &impl MemberLog, node: MemberId, name: &str) -> Vec<MemberReco
     records
 }
 
-/// Drains the silent member that has the name of a node that has just joined, if it also has its address or is the only one of that name.
+/// Drains the silent members that have the name of a node that has just joined: all of them if no running member has that name, and
+/// otherwise those that also have its address.
 pub(super) async fn drain_for(log: &impl MemberLog, new: MemberId, name: &str, address: &str) -> Result<()> {
     let mut namesakes = namesakes(log, new, name);
     namesakes.retain(|record| !record.draining);
-    let is_unique = namesakes.len() == 1;
-    for old in namesakes.iter().filter(|old| old.id != log.own() && (is_unique || old.address == address)) {
-        if has_fallen_silent(log, old).await {
+    let mut is_unique = namesakes.iter().all(|other| other.id != log.own());
+    for other in &namesakes {
+        is_unique = is_unique && has_fallen_silent(log, other).await;
+    }
+    for old in &namesakes {
+        if is_unique || old.address == address && has_fallen_silent(log, old).await {
             // Any other kind of error would end the new node, whose next attempt finds the newest members.
             drain(log, old.id, new).await.map_err(|error| {
                 Error::new(ErrorKind::Unavailable, "cannot drain the former node of this name yet").with("cause", error)
@@ -38,6 +45,13 @@ pub(super) async fn drain_for(log: &impl MemberLog, new: MemberId, name: &str, a
         }
     }
     Ok(())
+}
+
+/// The oldest removed member with this name, if the catalogue should forget it to make room for another one.
+pub(super) fn surplus(records: &[MemberRecord], name: &str) -> Option<MemberId> {
+    // The record of the first node is never forgotten.
+    let removed = || records.iter().filter(|old| old.removed && old.name == name && old.id != MemberId::FIRST);
+    removed().next().map(|oldest| oldest.id).filter(|_| removed().count() >= MAX_REMOVED)
 }
 
 /// Waits until a member has either sent another heartbeat or counts as silent, because it may have failed only a moment ago.
@@ -91,4 +105,25 @@ pub async fn retire(log: &impl MemberLog) -> Result<bool> {
         }
     }
     Ok(predecessors.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_oldest_of_many_removed_members_of_one_name_is_forgotten() {
+        let record = |id| MemberRecord {
+            id: MemberId(id),
+            join_number: id,
+            name: "pod".into(),
+            address: String::new(),
+            removed: id != 2,
+            draining: false,
+        };
+        let records: Vec<_> = (1..=MAX_REMOVED as u64 + 2).map(record).collect();
+        assert_eq!(surplus(&records, "pod"), Some(MemberId(3)));
+        assert_eq!(surplus(&records[..records.len() - 1], "pod"), None);
+        assert_eq!(surplus(&records, "other"), None);
+    }
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use kvkeep_core::{MemberId, Result};
 
-use super::voters::LOST_AFTER;
+use super::voters::{FEW_VOTERS, LOST_AFTER};
 use super::{GroupMember, MemberLog, members, predecessors};
 use crate::sessions::repair::{awaits_copy, yield_now};
 use crate::sessions::{Members, ReplicaNode, SessionNode};
@@ -33,7 +33,7 @@ pub enum Wait {
     Member(MemberId),
     /// The missing copies of this many sessions.
     Copies(u64),
-    /// A vote for a learner, without which the loss of a voter would cost the majority.
+    /// A change of the voters, without which the loss of one would cost the majority.
     Vote,
 }
 
@@ -99,14 +99,15 @@ fn may_be_running(member: &ReplicaNode) -> bool {
     !member.answers && !member.leaves && (!member.is_cut_off || member.silent_for < LOST_AFTER)
 }
 
-/// Whether a group has no voter to spare, although a node could become one.
+/// Whether a group has no voter to spare, although its leader can mend that: by giving a vote to a learner, or by taking those of the
+/// absent voters. While a vote moves, both of its holders count as voters.
 fn awaits_vote(group: &[GroupMember], members: &Members) -> bool {
     let votes = |node| group.iter().any(|member| member.node == node && member.votes);
-    let voters = group.iter().filter(|member| member.votes).count();
+    let majority = group.iter().filter(|member| member.votes).count() / 2 + 1;
     let answering = || members.0.iter().filter(|member| member.answers);
-    let majority = voters / 2 + 1;
-    answering().filter(|member| votes(member.node)).count() <= majority
-        && answering().any(|member| !votes(member.node) && !member.leaves)
+    let voters = answering().filter(|member| votes(member.node)).count();
+    let has_learner = answering().any(|member| !votes(member.node) && !member.leaves);
+    voters <= majority && (has_learner || voters >= FEW_VOTERS)
 }
 
 async fn sessions_awaiting_copies(node: &impl SessionNode, members: &Members) -> u64 {
@@ -140,6 +141,7 @@ mod tests {
         assert!(!awaits_vote(&group(&[1, 2, 3]), &all));
         all.0[2].answers = false;
         assert!(awaits_vote(&group(&[1, 2, 3]), &all), "a lost node still has its vote");
+        assert!(awaits_vote(&group(&[1, 2, 3, 4]), &all), "its vote is still moving");
         assert!(!awaits_vote(&group(&[1, 2, 4]), &all));
         all.0[3].leaves = true;
         assert!(!awaits_vote(&group(&[1, 2, 3]), &all), "no node can take the vote");

@@ -21,7 +21,7 @@ use crate::sessions::placement::{ReplicaNode, probation};
 /// A voter that sends no heartbeats for this time gives its vote to another node.
 pub const LOST_AFTER: Duration = Duration::from_secs(10);
 /// Number of voters. Any one of them can be lost.
-const FEW_VOTERS: usize = 3;
+pub(super) const FEW_VOTERS: usize = 3;
 /// Number of voters in a cluster with at least this many running nodes. Any two of them can be lost at the same time.
 const MANY_VOTERS: usize = 5;
 /// A learner becomes a voter when it lacks at most this many entries.

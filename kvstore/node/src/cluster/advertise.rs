@@ -12,6 +12,7 @@ use kvkeep_store::{BlockStore, SLICE_KEYS};
 use super::Cluster;
 use super::membership::Membership;
 use super::spill::Spiller;
+use crate::telemetry::counters::NodeCounters;
 
 /// Maximum number of events that are read at once.
 const MAX_EVENTS: usize = 4096;
@@ -28,6 +29,7 @@ pub(super) struct Advertiser {
     pub membership: Arc<Membership>,
     pub spiller: Arc<Spiller>,
     pub blocks: Arc<BlockStore>,
+    pub counters: Arc<NodeCounters>,
 }
 
 impl Advertiser {
@@ -134,6 +136,7 @@ impl Advertiser {
                 status.load = u32::try_from(mib).unwrap_or(u32::MAX);
                 status.accepted = accepted;
                 status.free_bytes = free_bytes;
+                status.repaired_bytes = self.counters.repaired_bytes.get();
             }
             if std::mem::replace(&mut was_full, free_bytes == 0) && free_bytes > 0 {
                 // The next heartbeat is sent at once, so that this node gets replicas soon after its start.

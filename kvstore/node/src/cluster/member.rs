@@ -72,6 +72,7 @@ impl ClusterMember {
             membership: Arc::clone(&self.membership),
             spiller: Arc::clone(&self.spiller),
             blocks: Arc::clone(blocks),
+            counters: Arc::clone(counters),
         });
         let placer = Arc::new(Placer {
             cluster: Arc::clone(&self.connections),

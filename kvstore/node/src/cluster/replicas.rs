@@ -140,11 +140,6 @@ impl Cluster {
         self.node(member)?.health.lock().silent_for(self.now())
     }
 
-    /// Sets the bytes that the repair has copied, from which the other nodes see that it advances.
-    pub(crate) fn set_repaired(&self, bytes: u64) {
-        self.status.lock().repaired_bytes = bytes;
-    }
-
     /// This node has reported all durable blocks that it has lost.
     pub(crate) fn set_checked(&self) {
         self.status.lock().checked = true;

@@ -240,9 +240,6 @@ impl SessionChecks {
         while self.replicas.pause(MEASURE_EVERY).await {
             let bytes_per_s = rate.update(self.counters.repaired_bytes.get(), MEASURE_EVERY);
             self.repair_bytes_per_s.store(bytes_per_s, Ordering::Relaxed);
-            if let Some(cluster) = &self.cluster {
-                cluster.set_repaired(self.counters.repaired_bytes.get());
-            }
         }
     }
 

@@ -25,7 +25,7 @@ const GROUPS: usize = 2;
 
 pub(super) const TWO_NODES: &str =
     "two nodes have the same number: one of them runs on a copy of the other's data folder. Stop the copy";
-const OTHER_IS_OUTDATED: &str = "it runs on an outdated copy of its data folder. Stop it, and start the node on its newest folder or on an empty one";
+const OTHER_IS_OUTDATED: &str = "it runs on an outdated copy of its data folder";
 const IS_OUTDATED: &str =
     "this node runs on an outdated copy of its data folder: the cluster has seen a newer state of it";
 const NEXT_STEP: &str = "stop this process. If the original still runs, two nodes have the same number, and that is all. \

@@ -298,6 +298,8 @@ fn after_refusal(reason: &str) -> &'static str {
          folder, so that it joins again"
     } else if reason.contains("does not connect to this node") {
         "run `kvkeep cluster status` on that node: it may not accept the certificate of this one, or not reach its address"
+    } else if reason.contains("outdated copy") {
+        "stop that process, and start the node on its newest data folder, or on an empty one with --join"
     } else if reason.contains("different clusters") {
         "run `kvkeep status` on that node. If it has lost its data folder, start it with an empty one and with --join"
     } else {

@@ -4,7 +4,7 @@ use std::fs;
 
 use kvkeep_client::{Call, LookupQuery};
 use kvkeep_tests::cluster::{Cluster, argument};
-use kvkeep_tests::{Node, Options};
+use kvkeep_tests::{Node, Options, raw};
 use kvkeep_waiting::eventually;
 use serde_json::Value;
 
@@ -97,6 +97,10 @@ async fn an_outdated_copy_serves_nobody_and_the_original_returns_beside_it() {
     let error = stale.lookup(&LookupQuery::of(keys_of(0)), &call).await.unwrap_err().to_string();
     assert!(error.contains(OUTDATED), "{error}");
 
+    // This is how the SDKs of all releases ping a server.
+    let mut pinging = raw::Raw::connect(&outdated).await;
+    let refusal = pinging.blocks.hello(raw::hello(pinging.instance)).await.unwrap_err();
+    assert_eq!(raw::detail(&refusal).kind, "unavailable");
     let both = format!("{},{}", outdated.endpoint(), cluster.nodes[0].endpoint());
     let engine = outdated.client_with(|config| config.endpoint = both).await;
     eventually("the engine moves on", async || engine.attach(handle).sessions().get(&id(1), &call).await).await;

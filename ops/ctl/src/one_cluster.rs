@@ -3,13 +3,12 @@
 use std::io::Write as _;
 use std::time::Duration;
 
-use kvkeep_client::Client;
 use kvkeep_client::clusters::ClusterSurvey;
 
 use crate::checks::{Check, Severity};
 use crate::failure::{Failure, Outcome};
 use crate::output::own_name;
-use crate::server::Server;
+use crate::server::{Server, require_same_cluster};
 
 /// The longest time by which a silent server of the list delays a command that only warns.
 const BRIEF_SURVEY: Duration = Duration::from_secs(1);
@@ -42,20 +41,10 @@ pub async fn require(server: &Server) -> Outcome {
     Ok(())
 }
 
-/// Fails if a client has reached another cluster than the one with which the command began.
-pub fn require_same(server: &Server, client: &Client) -> Outcome {
-    if client.cluster_id() == server.cluster_id {
-        return Ok(());
-    }
-    let endpoint = client.config().public_endpoint();
-    let message = format!("the endpoint {endpoint} leads to a different cluster than when this command began");
-    Err(Failure::failed(message).advise("check the servers with `kvkeep cluster status`, and repeat the command"))
-}
-
-/// Does the same for the command's own client, after a call that shows who answers at present.
+/// Fails if another cluster answers than the one with which the command began.
 pub async fn require_unchanged(server: &Server) -> Outcome {
     server.client.stats(&server.call).await?;
-    require_same(server, &server.client)
+    require_same_cluster(server, &server.client)
 }
 
 async fn survey(server: &Server) -> ClusterSurvey {

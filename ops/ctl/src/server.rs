@@ -11,9 +11,9 @@ use kvkeep_core::reserved_names::{PRIVATE_PREFIX, SYSTEM_PREFIX};
 use kvkeep_core::{ErrorKind as CoreKind, Handle};
 
 use crate::common_args::Connection;
+use crate::discovery;
 use crate::failure::{Failure, Outcome};
 use crate::output::{Output, own_name};
-use crate::{discovery, one_cluster};
 
 /// Time without a sign of life after which a server counts as unreachable.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -72,7 +72,7 @@ impl Server {
         }
         let (tenant, instance) = (Some(tenant.to_owned()), ClientConfig::default().instance);
         let client = Client::connect_control(ClientConfig { tenant, instance, ..self.client.config().clone() }).await?;
-        one_cluster::require_same(self, &client)?;
+        require_same_cluster(self, &client)?;
         Ok(client)
     }
 
@@ -123,6 +123,16 @@ impl Server {
             Err(e) => Err(e.into()),
         }
     }
+}
+
+/// Fails if a client has reached another cluster than the one with which the command began.
+pub fn require_same_cluster(server: &Server, client: &Client) -> Outcome {
+    if client.cluster_id() == server.cluster_id {
+        return Ok(());
+    }
+    let endpoint = client.config().public_endpoint();
+    let message = format!("the endpoint {endpoint} leads to a different cluster than when this command began");
+    Err(Failure::failed(message).advise("check the servers with `kvkeep cluster status`, and repeat the command"))
 }
 
 fn is_named(namespace: &proto::NamespaceInfo, name: &str) -> bool {

@@ -18,7 +18,7 @@ use super::{CreateBackup, workers};
 use crate::failure::{Failure, Outcome};
 use crate::one_cluster;
 use crate::output::own_name;
-use crate::server::Server;
+use crate::server::{Server, require_same_cluster};
 
 /// A namespace, and the ids of its sessions when the backup began.
 struct ListedNamespace {
@@ -139,7 +139,7 @@ impl BackupWriter<'_> {
                 entries.push(entry);
             }
         }
-        one_cluster::require_same(server, &client)?;
+        require_same_cluster(server, &client)?;
         Ok(entries)
     }
 

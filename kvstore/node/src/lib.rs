@@ -30,7 +30,6 @@ mod archive;
 mod catalogue;
 pub mod cli;
 pub mod clients;
-mod clocks;
 mod cluster;
 pub mod config;
 pub mod embedded;

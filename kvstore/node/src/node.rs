@@ -14,6 +14,7 @@ use kvkeep_store::clock_record::ClockRecord;
 use kvkeep_store::namespaces::Views;
 use kvkeep_store::recovery::{self, Background};
 
+use crate::api::clock_watch::ClockWatch;
 use crate::api::grants::Grants;
 use crate::api::idle_sessions::IdleSessions;
 use crate::api::list_turns::ListTurns;
@@ -28,9 +29,9 @@ use crate::catalogue::{Registry, refuse_orphans, stored_cluster_id};
 use crate::clients::Clients;
 use crate::clients::auth::Authenticator;
 use crate::clients::connection::Instances;
-use crate::clocks::{ClockWatch, start_clock};
 use crate::cluster::{Cluster, ClusterMember, ClusterTransport, joined, recovered_cluster};
 use crate::config::Config;
+use crate::config::clock::start_clock;
 use crate::read::ReadPath;
 use crate::sessions::Sessions;
 use crate::sessions::group::SessionGroup;

@@ -18,6 +18,7 @@ use kvkeep_store::{BlockStore, SLICE_KEYS, TierUsage};
 use kvkeep_tiers::nvme::NvmeUsage;
 use kvkeep_wire::convert;
 
+use super::clock_watch::ClockWatch;
 use super::fsck_runs::FsckRuns;
 use super::idle_sessions::IdleSessions;
 use super::list_turns::ListTurns;
@@ -27,7 +28,6 @@ use crate::archive::ArchiveTier;
 use crate::catalogue::Registry;
 use crate::clients::Clients;
 use crate::clients::connection::Via;
-use crate::clocks::ClockWatch;
 use crate::cluster::ClusterMember;
 use crate::config::address::BlockListen;
 use crate::config::{Config, Listen, machine};

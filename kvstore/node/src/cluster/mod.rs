@@ -196,7 +196,7 @@ impl Cluster {
         };
         Ok(Some(Arc::new(Self {
             identity,
-            clock: crate::clocks::start_clock(config),
+            clock: crate::config::clock::start_clock(config),
             nodes: RwLock::default(),
             groups: RwLock::default(),
             index: Arc::default(),

@@ -3,6 +3,7 @@
 
 pub(crate) mod address;
 mod checks;
+pub(crate) mod clock;
 pub(crate) mod cluster_secret;
 pub(crate) mod data_folder;
 pub(crate) mod file;

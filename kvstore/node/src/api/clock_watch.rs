@@ -7,12 +7,11 @@ use kvkeep_core::clock::NodeClock;
 use kvkeep_core::{Error, ErrorKind, MemberId, Result};
 use kvkeep_proto::v1;
 use kvkeep_store::clock::Clock;
-use kvkeep_store::clock_record::ClockRecord;
 use tokio_util::sync::CancellationToken;
 
-use crate::api::ApiCall;
+use super::ApiCall;
 use crate::catalogue::Registry;
-use crate::config::{Config, PolicyClock};
+use crate::config::Config;
 use crate::sessions::group::SessionGroup;
 use crate::sessions::health::problem;
 
@@ -20,12 +19,6 @@ use crate::sessions::health::problem;
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// Largest difference between the time that an admin confirms and the wall clock. It leaves time to think about the question.
 const MAX_CONFIRMED_ERROR_MS: u64 = 900_000;
-
-/// Starts the clock of a node from the record in its data folder. Blocks.
-pub(crate) fn start_clock(config: &Config) -> Arc<Clock> {
-    let recorded = ClockRecord::of(&config.data_dir).read();
-    Arc::new(Clock::new(config.policy_clock == PolicyClock::Request).after(recorded.as_ref()))
-}
 
 /// Watches the clocks of this node and of the others.
 pub(crate) struct ClockWatch {

@@ -176,6 +176,7 @@ def groups(root: Path, tests: Sequence[RandomTest]) -> list[Group]:
         Simulation("sim-archive", 1.3, f"{simulate} --archive"),
         Simulation("sim-disasters", 0.5, f"{simulate} --disasters"),
         Simulation("sim-admin", 0.3, f"{simulate} --admin"),
+        Simulation("sim-kubernetes", 0.3, f"{simulate} --kubernetes"),
         Nextest(
             "rust-s3", 2, "ops/dev/with-s3 ops/dev/rust --run-ignored all", no_minio, tests=take("*.rs", mark="ignore")
         ),

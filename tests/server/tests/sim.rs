@@ -35,9 +35,13 @@ fn no_acknowledged_session_is_lost_in_a_simulated_cluster() {
 
 #[test]
 fn the_first_seeds_of_each_scenario_keep_all_promises() {
-    for (scenario, seeds) in
-        [(Scenario::Replicas, 20), (Scenario::Archive, 4), (Scenario::Disasters, 10), (Scenario::Admin, 20)]
-    {
+    for (scenario, seeds) in [
+        (Scenario::Replicas, 20),
+        (Scenario::Archive, 4),
+        (Scenario::Disasters, 10),
+        (Scenario::Admin, 20),
+        (Scenario::Kubernetes, 15),
+    ] {
         assert_eq!(first_broken(seeds, scenario, None), None, "{scenario:?}");
     }
 }
@@ -145,6 +149,31 @@ fn no_mistake_of_an_admin_costs_a_session_or_the_majority() {
 fn the_simulation_notices_each_broken_rule_for_members() {
     assert_noticed(Scenario::Admin, &[Bug::CountDead, Bug::HastyVotes], 200);
     assert_noticed(Scenario::Admin, &[Bug::RacingRemovals], 1000);
+}
+
+#[test]
+fn no_orchestrator_that_respects_the_probes_costs_a_session_or_needs_an_admin() {
+    if let Some(SeedReport { seed, broken, .. }) = first_broken(kvkeep_tests::rounds(200), Scenario::Kubernetes, None) {
+        panic!("{broken:?}; repeat it with: kvkeep-sim --kubernetes --first-seed {seed} --seeds 1 --verbose");
+    }
+    assert_eq!(run(7, Scenario::Kubernetes, None, false), run(7, Scenario::Kubernetes, None, false));
+}
+
+#[test]
+fn the_simulation_notices_each_broken_rule_for_pods() {
+    for (bug, damage) in [
+        (Bug::ReadyAtOnce, "with the last copy of"),
+        (Bug::LeadersClock, "has expired a week early"),
+        (Bug::LoneFounder, "has begun a second cluster"),
+        (Bug::CatalogueAddress, "does not become ready"),
+        (Bug::UnmarkedFolders, "raft has failed"),
+    ] {
+        let shows_damage = |seed: &u64| {
+            run(*seed, Scenario::Kubernetes, Some(bug), false).broken.is_some_and(|broken| broken.contains(damage))
+        };
+        let seed = (1..=200).find(shows_damage).unwrap_or_else(|| panic!("no seed with {bug:?} ends in `{damage}`"));
+        assert_eq!(run(seed, Scenario::Kubernetes, None, false).broken, None, "seed {seed} fails without {bug:?}, too");
+    }
 }
 
 #[test]

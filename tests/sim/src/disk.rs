@@ -104,8 +104,9 @@ impl Disk {
         blocks.iter().filter(|(_, p)| p.durability == Durability::Durable).map(|(digest, _)| *digest).collect()
     }
 
-    /// Copies the disk, including what was not synced.
+    /// Syncs the disk and copies it, so that a power cut cannot leave the original behind its copy.
     pub fn snapshot(&self) -> Self {
+        self.log.sync().expect("the log is in memory");
         let log = MemLog::new();
         for keyspace in [Keyspace::Meta, Keyspace::Log, Keyspace::State] {
             let mut copy = |key: &[u8], value: &[u8]| {

@@ -340,7 +340,10 @@ impl Disasters {
         let lifecycle = &self.server.lifecycle;
         let id = CONVERSATIONS[at].0;
         let extent = self.world.random(3);
-        if self.acknowledged[at].lock().may_be_deleted() {
+        // An archived copy could not tell when a session with a stamp from the future expires, so such a session stays.
+        let stored = lifecycle.ports.stored(&self.server.name(id));
+        let stays = stored.is_some_and(|session| session.expires_only_here(lifecycle.ports.host.steady_ms()));
+        if stays || self.acknowledged[at].lock().may_be_deleted() {
             return Ok(());
         }
         self.wait_for("the conversation leaves", || lifecycle.ports.stored(&self.server.name(id)).is_none()).await?;

@@ -191,7 +191,7 @@ pub fn send_raft(server: &Server, group: RaftGroupId, message: Message) {
 
 /// The entries of `--join` other than the server itself.
 pub fn other_seeds(server: &Server) -> Vec<String> {
-    let mut seeds = server.pods().seeds();
+    let mut seeds = server.pods().join_list();
     seeds.retain(|seed| *seed != server.pod.address);
     seeds
 }

@@ -63,7 +63,7 @@ async fn ask_until_admitted(server: &Arc<Server>) -> Option<(MemberId, Vec<Membe
 }
 
 fn is_first(server: &Server) -> bool {
-    server.pods().seeds().first() == Some(&server.pod.address)
+    server.pods().join_list().first() == Some(&server.pod.address)
 }
 
 async fn inquire(server: &Server, seed: &str) -> SeedAnswer {

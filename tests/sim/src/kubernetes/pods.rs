@@ -76,7 +76,7 @@ impl Pods {
     }
 
     /// The addresses to which the names in `--join` resolve at present.
-    pub fn seeds(&self) -> Vec<String> {
+    pub fn join_list(&self) -> Vec<String> {
         self.all.lock().iter().take(JOINED_PODS).map(|pod| pod.address.clone()).collect()
     }
 

@@ -111,7 +111,7 @@ impl Server {
     pub fn obstacle(&self) -> Option<String> {
         let Some(log) = self.membership() else { return Some("it is not open".into()) };
         if self.cluster.bug == Some(Bug::ReadyAtOnce) {
-            return self.witness.is_outdated().then(|| "its folder is outdated".into());
+            return (!self.witness.starts().is_member()).then(|| "it is not admitted".into());
         }
         if self.witness.is_outdated() || is_removed(log.own(), &log.records()) {
             return Some("its folder is outdated, or it was removed".into());

@@ -331,10 +331,11 @@ def start_server(client: _native.Client, flags: argparse.Namespace) -> str:
     command = [_programs.find("kvkeepctl") or "kvkeepctl", "--json", "status"]
     try:
         environment = os.environ | {"KVKEEP_ENDPOINT": client.endpoint}
-        status = subprocess.run(command, env=environment, capture_output=True, check=True, timeout=10)
-    except (OSError, subprocess.SubprocessError):
+        # A node that is not ready yet fails the command, but serves engines and shows its tiers.
+        status = subprocess.run(command, env=environment, capture_output=True, check=False, timeout=10)
+        sizes = {tier["tier"]: tier["capacity_bytes"] for tier in json.loads(status.stdout)["tiers"]}
+    except (OSError, subprocess.SubprocessError, ValueError, KeyError):
         return "the server answers, but `kvkeep status` does not show its sizes"
-    sizes = {tier["tier"]: tier["capacity_bytes"] for tier in json.loads(status.stdout)["tiers"]}
     if flags.sessions and not sizes.get("nvme"):
         raise ServeError(f"--{flags.sessions} needs a server with disk space, and this one has none")
     tiers = ", ".join(f"{_size(size)} of {tier}" for tier, size in sizes.items() if size)

@@ -108,7 +108,7 @@ impl Node {
             // Other nodes can connect from now on, so they must be able to check to which cluster the log belongs.
             let stored = stored_cluster_id(&consensus)?.or_else(|| recovered_cluster(data_dir));
             cluster.identify(consensus.member(), stored.unwrap_or_default());
-            cluster.start(&config.cluster.join);
+            ClusterMember::prepare(cluster, &config.cluster.join);
         }
         let views = Arc::new(Views::default());
         let catalogue = Arc::new(Registry::open(&consensus, data_dir, Arc::clone(&views))?);

@@ -30,10 +30,6 @@ impl Api {
         let (Identity { role, token, .. }, tenant) = self.check_hello(connection.via, request).await?;
         let instance = convert::instance_from_proto(&request.instance_id)?;
         let hello = ClientHello { instance, tenant, role, is_node: false, is_untied: false, via: connection.via };
-        // SDKs up to 0.5 ignore `out_of_service`, but leave a server that refuses their pings, which are repeated hellos.
-        if let Some(cluster) = self.cluster.as_ref().filter(|_| connection.hello().is_some()) {
-            cluster.connections.check_folder()?;
-        }
         connection.say_hello(hello, token).await?;
         let reply = self.hello_reply(connection.via, tenant);
         tracing::debug!(client = %request.client, %instance, tenant = %reply.tenant, via = %connection.via, "hello");

@@ -54,7 +54,7 @@ impl Readiness {
 
     /// Returns the problem if this node runs on an outdated copy of its data folder.
     pub fn outdated_folder(&self) -> Option<v1::Problem> {
-        self.cluster.as_ref()?.connections.folder_problem()
+        self.cluster.as_ref()?.folder_problem()
     }
 
     fn raft_failure(&self) -> Option<kvkeep_core::Error> {

@@ -182,7 +182,7 @@ impl Api {
         if let Some(cluster) =
             self.cluster.as_ref().filter(|_| hello.is_node || needed != Role::Admin && call != "Cancel")
         {
-            cluster.connections.check_folder()?;
+            cluster.check_folder()?;
         }
         if hello.is_node {
             return Ok(());

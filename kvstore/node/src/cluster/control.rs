@@ -102,7 +102,7 @@ impl Cluster {
             let dialing = self.identity.dial(&address, node.id, Purpose::Control(Control {}), DIAL_TIMEOUT);
             let dialed = tokio::select! {
                 dialed = dialing => dialed,
-                () = self.has_moved(&node, &address, None) => continue,
+                () = has_moved(&self, &node, &address, None) => continue,
             };
             node.health.lock().set_cut_off(dialed.is_err());
             self.identity.witness.dialed(node.id, dialed.is_ok());
@@ -115,7 +115,7 @@ impl Cluster {
                     *node.refusal.lock() = None;
                     let sent = tokio::select! {
                         sent = self.send_control(&node, &mut connection, &mut queue) => sent,
-                        () = self.has_moved(&node, &address, start) => Err(io::Error::other("the node has moved").into()),
+                        () = has_moved(&self, &node, &address, start) => Err(io::Error::other("the node has moved").into()),
                     };
                     let Err(error) = sent else { return };
                     tracing::info!(node = %node.id, address, ?error, "lost the connection to another node");
@@ -143,19 +143,6 @@ impl Cluster {
                 () = tokio::time::sleep(pause) => {}
             }
             pause = (pause * 2).min(MAX_PAUSE);
-        }
-    }
-
-    /// Waits until the node is no longer to be called at this address, or is another process than the one with this `start`. The second
-    /// happens when a name leads to a new host.
-    async fn has_moved(&self, node: &RemoteNode, address: &str, start: Option<u32>) {
-        loop {
-            let changed = self.addresses.notified();
-            let is_replaced = start.zip(self.identity.witness.follows(node.id)).is_some_and(|(old, new)| old != new);
-            if is_replaced || node.address() != address {
-                return;
-            }
-            changed.await;
         }
     }
 
@@ -210,7 +197,7 @@ impl Cluster {
             if node.forgotten.is_cancelled() {
                 return Err(io::Error::other("the node was removed").into());
             }
-            self.check_folder().map_err(io::Error::other)?;
+            self.identity.witness.check_own().map_err(io::Error::other)?;
         }
     }
 
@@ -280,6 +267,19 @@ impl Cluster {
             v1::NodeHeartbeat { added: numbers(&added), removed: numbers(&removed), learned, histories, ..heartbeat };
         send(connection, Message::NodeHeartbeat(heartbeat)).await?;
         Ok(is_full)
+    }
+}
+
+/// Waits until the node is no longer to be called at this address, or is another process than the one with this `start`. The second
+/// happens when a name leads to a new host.
+async fn has_moved(cluster: &Cluster, node: &RemoteNode, address: &str, start: Option<u32>) {
+    loop {
+        let changed = cluster.addresses.notified();
+        let is_replaced = start.zip(cluster.identity.witness.follows(node.id)).is_some_and(|(old, new)| old != new);
+        if is_replaced || node.address() != address {
+            return;
+        }
+        changed.await;
     }
 }
 

@@ -8,7 +8,6 @@ use kvkeep_core::session::SessionTable;
 use kvkeep_store::BlockStore;
 use parking_lot::RwLock;
 
-use super::Cluster;
 use super::advertise::{Advertiser, room_for_sessions};
 use super::membership::Membership;
 use super::placer::Placer;
@@ -18,6 +17,7 @@ use super::remote::RemoteBlocks;
 use super::shared_policy::SharedPolicy;
 use super::spill::Spiller;
 use super::split_blocks::SplitBlocks;
+use super::{Cluster, rendezvous, witness};
 use crate::catalogue::Registry;
 use crate::catalogue::consensus::ConsensusGroup;
 use crate::config::Config;
@@ -63,6 +63,23 @@ impl ClusterMember {
         let spiller = Spiller::new(&connections, &membership, &pooling, blocks, counters, config.spill_bytes_per_s);
         let split_blocks = SplitBlocks::new(&connections, blocks);
         Arc::new(Self { connections, membership, remote, spiller, split_blocks })
+    }
+
+    /// Fails if this node runs on an outdated copy of its data folder, whose contents nobody may use.
+    pub fn check_folder(&self) -> kvkeep_core::Result<()> {
+        self.connections.identity.witness.check_own()
+    }
+
+    /// The same for an operator.
+    pub fn folder_problem(&self) -> Option<kvkeep_proto::v1::Problem> {
+        self.connections.identity.witness.problem()
+    }
+
+    /// Starts the work that must run while the node opens. `seeds` are the entries of `--join`.
+    pub fn prepare(connections: &Arc<Cluster>, seeds: &[String]) {
+        crate::tasks::spawn(witness::review_starts(Arc::clone(connections)));
+        crate::tasks::spawn(witness::store_marks(Arc::clone(connections)));
+        crate::tasks::spawn(rendezvous::find_members(Arc::clone(connections), seeds.to_vec()));
     }
 
     /// Starts the background work.

@@ -216,13 +216,6 @@ impl Cluster {
         })))
     }
 
-    /// Starts the work that must run while the node opens. `seeds` are the entries of `--join`.
-    pub(crate) fn start(self: &Arc<Self>, seeds: &[String]) {
-        crate::tasks::spawn(witness::review_starts(Arc::clone(self)));
-        crate::tasks::spawn(witness::store_marks(Arc::clone(self)));
-        crate::tasks::spawn(rendezvous::find_members(Arc::clone(self), seeds.to_vec()));
-    }
-
     /// The number of this node. 0 until it has joined.
     pub(crate) fn member(&self) -> MemberId {
         self.identity.member()

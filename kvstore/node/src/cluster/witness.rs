@@ -131,6 +131,12 @@ impl Witness {
         }
     }
 
+    /// The same for an operator.
+    pub(super) fn problem(&self) -> Option<v1::Problem> {
+        let problem = || v1::Problem { problem: IS_OUTDATED.into(), next_step: NEXT_STEP.into() };
+        self.check_own().is_err().then(problem)
+    }
+
     /// The mark that this process announces.
     pub(super) fn mark(&self) -> Option<v1::FolderMark> {
         Some(mark_to_proto(self.state.lock().starts.mark()))
@@ -292,19 +298,6 @@ fn applied(cluster: &Cluster) -> Option<u64> {
     let are_open = groups.len() >= GROUPS || groups.values().any(|group| group.applied() == 0);
     let work = groups.values().all(|group| group.failure().is_none());
     (are_open && work).then(|| groups.values().map(|group| group.applied()).sum())
-}
-
-impl Cluster {
-    /// Fails if this node runs on an outdated copy of its data folder, whose contents nobody may use.
-    pub(crate) fn check_folder(&self) -> Result<()> {
-        self.identity.witness.check_own()
-    }
-
-    /// The same for an operator.
-    pub(crate) fn folder_problem(&self) -> Option<v1::Problem> {
-        let problem = || v1::Problem { problem: IS_OUTDATED.into(), next_step: NEXT_STEP.into() };
-        self.check_folder().is_err().then(problem)
-    }
 }
 
 fn refusal(refusal: StartRefusal) -> Error {

@@ -99,7 +99,10 @@ async fn an_outdated_copy_serves_nobody_and_the_original_returns_beside_it() {
 
     // This is how the SDKs of all releases ping a server.
     let mut pinging = raw::Raw::connect(&outdated).await;
-    let refusal = pinging.blocks.hello(raw::hello(pinging.instance)).await.unwrap_err();
+    let mut ping = tonic::Request::new(raw::hello(pinging.instance));
+    let instance = format!("{:032x}", u128::from_be_bytes(pinging.instance.0));
+    ping.metadata_mut().insert("kvkeep-instance", instance.parse().unwrap());
+    let refusal = pinging.blocks.hello(ping).await.unwrap_err();
     assert_eq!(raw::detail(&refusal).kind, "unavailable");
     let both = format!("{},{}", outdated.endpoint(), cluster.nodes[0].endpoint());
     let engine = outdated.client_with(|config| config.endpoint = both).await;

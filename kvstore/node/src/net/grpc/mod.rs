@@ -169,6 +169,10 @@ service! {
             // An SDK with several servers pings them with further hellos.
             if connection.hello().is_some() {
                 self.0.mobile_clients.note();
+                // Those up to 0.5 ignore `out_of_service`, but leave a server that refuses a ping.
+                if let Some(cluster) = &self.0.cluster {
+                    cluster.check_folder().map_err(refusal)?;
+                }
             }
             let call = ArrivedCall::new(&self.0, &connection, CallHeaders(metadata.as_ref()), "Hello");
             call.hello(request).await.map(Response::new).map_err(refusal)

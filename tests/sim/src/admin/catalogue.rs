@@ -45,7 +45,8 @@ impl MemberMachine {
         truth.index = index;
         truth.records = records;
         let members = truth.members();
-        self.cluster.world.log(|| format!("the members are {members:?}"));
+        let draining = Vec::from_iter(truth.records.iter().filter(|record| record.draining).map(|record| record.id));
+        self.cluster.world.log(|| format!("the members are {members:?}, and {draining:?} are draining"));
         let Some(removed) = before.into_iter().find(|node| !members.contains(node)) else { return };
         truth.last_removal = index;
         let began = truth.removals.remove(&removed).unwrap_or_default().saturating_sub(UNNOTICED);

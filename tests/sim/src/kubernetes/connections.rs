@@ -135,6 +135,7 @@ impl Connection {
         status.stopping = from.is_stopping.load(Ordering::Relaxed);
         let clock = from.clock.decide(NodeClock::report);
         let process = describe(from);
+        let address = from.pod.address.clone();
         let reports = {
             let starts = from.witness.starts();
             let (version, reports) = starts.reports();
@@ -150,7 +151,11 @@ impl Connection {
             if is_news {
                 to.witness.wake();
             }
-            to.node().inspect(|node| node.peers.heard(own, status));
+            let Some(node) = to.node() else { return };
+            if node.peers.observe(own, false).is_cut_off {
+                learn(to, own, &address, AddressSource::Node);
+            }
+            node.peers.heard(own, status);
             to.clock.decide(|decisions, now, _| decisions.hear(own, clock, now));
         });
     }

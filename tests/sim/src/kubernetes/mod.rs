@@ -24,7 +24,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use kvkeep_cluster::sessions::SessionLog as _;
-use kvkeep_core::session::{Declared, SessionCommand};
+use kvkeep_core::session::{Declared, SessionCommand, SessionOutcome};
 use kvkeep_core::{Digest, TenantId};
 
 pub use self::connections::send_raft;
@@ -140,7 +140,7 @@ async fn watch_expiry(cluster: Arc<Cluster>, clients: Arc<Clients>) {
             from: None,
         };
         let opened = match clients.any_node() {
-            Some(node) => clients.on(&node, |node| async move { node.change(&open).await.is_ok() }).await,
+            Some(node) => clients.on(&node, |node| async move { node.change(&open).await.ok() }).await,
             None => None,
         };
         world.sleep(WATCH_EVERY).await;
@@ -148,7 +148,9 @@ async fn watch_expiry(cluster: Arc<Cluster>, clients: Arc<Clients>) {
             world.sleep(WATCH_EVERY).await;
         }
         let lived = world.now() - began;
-        if opened == Some(true) && lived + CLOCK_TOLERANCE < BRIEF_TTL {
+        // Otherwise it can stem from an earlier attempt that got no answer.
+        let is_new = matches!(opened, Some(Some(SessionOutcome::Opened { created: true })));
+        if is_new && lived + CLOCK_TOLERANCE < BRIEF_TTL {
             cluster.promises.lock().fail(|| format!("a session has expired after {lived:?} instead of {BRIEF_TTL:?}"));
         }
     }

@@ -155,7 +155,9 @@ impl NodeClock {
             self.stamp_zero_ms.filter(|before_ms| zero_ms.saturating_sub(*before_ms) >= LARGE_JUMP_MS)
         {
             // What the only voter has stamped before its clock jumped may really be that old, as after a suspension.
-            self.outdated = self.ignored_since.map_or(0, |since| before_ms + since)..before_ms + now + 1;
+            let start_ms = self.ignored_since.map_or(0, |since| before_ms + since);
+            // The leader can notice the jump later than this node, and stamps with the former time until then.
+            self.outdated = start_ms..before_ms + now + LARGE_JUMP_MS / 2;
             self.outdated_until = now + DAY_MS;
         }
         self.stamp_zero_ms = Some(zero_ms);

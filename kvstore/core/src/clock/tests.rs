@@ -150,12 +150,12 @@ fn a_small_jump_and_one_that_the_other_voters_share_count_after_ten_minutes() {
 fn stamps_that_the_present_leaves_behind_are_outdated() {
     let mut resumed = voter_of(1, NOON, None);
     assert!(resumed.read(MINUTE, NOON + 7 * DAY + MINUTE).outdated.is_empty());
-    assert_eq!(resumed.read(11 * MINUTE, NOON + 7 * DAY + 11 * MINUTE).outdated, NOON + MINUTE..NOON + 11 * MINUTE + 1);
+    assert_eq!(resumed.read(11 * MINUTE, NOON + 7 * DAY + 11 * MINUTE).outdated, NOON + MINUTE..NOON + 41 * MINUTE);
 
     let behind = NOON - 30 * DAY;
     let mut outvoted = voter_of(3, behind, None);
     hear(&mut outvoted, 2, NOON, 0);
     assert_eq!(zeros(&mut outvoted, 0, behind), [behind; 2]);
     hear(&mut outvoted, 3, NOON + 5, 5);
-    assert_eq!(outvoted.read(5, behind + 5).outdated, 0..behind + 6);
+    assert_eq!(outvoted.read(5, behind + 5).outdated, 0..behind + 5 + 30 * MINUTE);
 }

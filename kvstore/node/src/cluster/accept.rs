@@ -104,7 +104,11 @@ impl Cluster {
     }
 
     /// Reads the messages of another node until the connection ends.
-    pub(crate) async fn read_control(&self, hello: &v1::NodeHello, mut frames: FrameReader) -> io::Result<()> {
+    pub(crate) async fn read_control(
+        self: &Arc<Self>,
+        hello: &v1::NodeHello,
+        mut frames: FrameReader,
+    ) -> io::Result<()> {
         let node = self.node(MemberId(hello.node)).ok_or_else(|| io::Error::other("the sender has no address"))?;
         let witness = &self.identity.witness;
         witness.heard(node.id, hello.start, hello.mark, &[])?;
@@ -130,6 +134,10 @@ impl Cluster {
                 }
                 Some(Message::NodeHeartbeat(heartbeat)) => {
                     witness.heard(node.id, hello.start, heartbeat.mark, &heartbeat.reports)?;
+                    if node.health.lock().is_cut_off() {
+                        // A copy of the sender may have named its own address just before this process was followed.
+                        self.learn_address(node.id, &hello.address, AddressSource::Node);
+                    }
                     self.receive_heartbeat(&node, &mut list, &heartbeat)?;
                 }
                 _ => return Err(io::Error::new(io::ErrorKind::InvalidData, "this message needs another connection")),

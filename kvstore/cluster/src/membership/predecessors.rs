@@ -85,18 +85,20 @@ pub async fn retire(log: &impl MemberLog) -> Result<bool> {
     };
     let mut predecessors = namesakes(log, own.id, &own.name);
     let is_unique = predecessors.iter().all(|other| !log.observe(other).answers);
+    // A later member can have drained this one: its join was faster, or this node has its former data folder back.
+    let was_mistaken = |other: &MemberRecord| own.draining && own.id < other.id;
     predecessors.retain(|other| {
-        let signs = [other.draining, other.address == own.address, is_unique];
+        let signs = [other.draining || was_mistaken(other), other.address == own.address, is_unique];
         !log.observe(other).answers && signs.into_iter().filter(|sign| *sign).count() >= 2
     });
-    for old in predecessors.iter().filter(|old| log.observe(old).silent_for >= LOST_AFTER) {
-        if !old.draining {
-            if own.draining && own.id < old.id {
-                // This node was taken for lost, and has its data folder back.
-                log.change(CatalogueCommand::DrainMember { member: own.id, draining: false }).await?;
-            }
-            drain(log, old.id, own.id).await?;
-        }
+    let is_lost = |old: &&MemberRecord| log.observe(old).silent_for >= LOST_AFTER;
+    for old in predecessors.iter().filter(is_lost).filter(|old| !old.draining) {
+        drain(log, old.id, own.id).await?;
+    }
+    if predecessors.iter().any(|other| was_mistaken(other) && (other.draining || is_lost(&other))) {
+        log.change(CatalogueCommand::DrainMember { member: own.id, draining: false }).await?;
+    }
+    for old in predecessors.iter().filter(is_lost) {
         log.catch_up().await?;
         let votes = log.groups().await?.iter().flatten().any(|member| member.node == old.id && member.votes);
         if !votes && log.sessions_on(old.id).is_empty() {

@@ -50,6 +50,17 @@ proptest! {
 }
 
 #[test]
+fn two_nodes_that_have_joined_outvote_the_first_one_before_they_vote() {
+    for voters in [1, 2] {
+        let mut clock = voter_of(voters, NOON - 30 * DAY, None);
+        hear(&mut clock, 2, NOON, 0);
+        assert_eq!(zeros(&mut clock, 0, NOON - 30 * DAY), [NOON - 30 * DAY; 2]);
+        hear(&mut clock, 3, NOON, 0);
+        assert_eq!(zeros(&mut clock, 0, NOON - 30 * DAY), [NOON; 2]);
+    }
+}
+
+#[test]
 fn the_wrong_one_of_three_clocks_is_named_and_both_of_two() {
     let mut clock = voter_of(3, NOON, None);
     hear(&mut clock, 2, NOON - DAY, 0);

@@ -8,6 +8,8 @@ use crate::ids::MemberId;
 const MAX_DELAY_MS: u64 = 5000;
 /// The clock of a silent node is assumed to run on for this long.
 const MAX_SILENCE_MS: u64 = 600_000;
+/// The fewest clocks among which a wrong one is a minority.
+const OUTVOTING_CLOCKS: usize = 3;
 
 /// What a node says about its own clock, in milliseconds since 1970. It never repeats what it has heard from others.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -51,9 +53,16 @@ impl VoterClocks {
         self.reports.insert(node, (report, now));
     }
 
-    /// Whether this node is the only voter.
+    /// Whether this node is the only voter, and no others can outvote its clock.
     pub fn is_alone(&self) -> bool {
-        self.own.is_some_and(|own| self.voters == [own])
+        self.own.is_some_and(|own| self.voters == [own]) && !self.counts_learners()
+    }
+
+    /// Whether the clocks of all nodes count, because this one is among too few voters to outvote a wrong clock. That is the case
+    /// in a new cluster, whose first node would otherwise stamp by its own clock until it has noticed the further voters.
+    fn counts_learners(&self) -> bool {
+        let votes = self.own.is_some_and(|own| self.voters.contains(&own));
+        votes && self.voters.len() < OUTVOTING_CLOCKS && self.nodes().count() >= OUTVOTING_CLOCKS
     }
 
     /// Returns this node and those that have reported.
@@ -73,10 +82,11 @@ impl VoterClocks {
 
     /// `None`: no majority has reported. A voter that is away or has an older release could have any time.
     pub fn bounds(&self, clock: fn(&ClockReport) -> u64, own: &ClockReport, now: u64) -> Option<Bounds> {
+        let counted = if self.counts_learners() { self.nodes().collect() } else { self.voters.clone() };
         let mut readings: Vec<_> =
-            self.voters.iter().filter_map(|voter| self.reading(*voter, clock, clock(own), now)).collect();
+            counted.iter().filter_map(|node| self.reading(*node, clock, clock(own), now)).collect();
         readings.sort_unstable();
-        let majority = self.voters.len() / 2 + 1;
+        let majority = counted.len() / 2 + 1;
         let spare = readings.len().checked_sub(majority)?;
         Some(Bounds { earliest_ms: readings[spare], latest_ms: readings[majority - 1] })
     }

@@ -160,6 +160,10 @@ impl NodeClock {
             self.outdated = start_ms..before_ms + now + LARGE_JUMP_MS / 2;
             self.outdated_until = now + DAY_MS;
         }
+        if self.outdated.contains(&stamp_ms) {
+            // The jump was taken back.
+            self.outdated = 0..0;
+        }
         self.stamp_zero_ms = Some(zero_ms);
         self.learned = Some((Source::Voters, zero_ms));
         self.ignored_since = self.own.ignores_since().filter(|_| self.voters.is_alone());

@@ -170,3 +170,14 @@ fn stamps_that_the_present_leaves_behind_are_outdated() {
     hear(&mut outvoted, 3, NOON + 5, 5);
     assert_eq!(outvoted.read(5, behind + 5).outdated, 0..behind + 5 + 30 * MINUTE);
 }
+
+/// A session that is dated anew with such a stamp would be dated anew for ever.
+#[test]
+fn the_present_is_never_outdated() {
+    let mut clock = voter_of(1, NOON, None);
+    clock.read(MINUTE, NOON + 7 * DAY + MINUTE);
+    assert!(clock.read(11 * MINUTE, NOON + 7 * DAY + 11 * MINUTE).outdated.contains(&(NOON + 12 * MINUTE)));
+    let corrected = clock.read(12 * MINUTE, NOON + 12 * MINUTE);
+    assert_eq!(corrected.stamp_ms, NOON + 12 * MINUTE);
+    assert!(corrected.outdated.is_empty());
+}

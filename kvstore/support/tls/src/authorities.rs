@@ -10,8 +10,8 @@ use std::{fmt, fs, io};
 use kvkeep_input::pem;
 use parking_lot::Mutex;
 use tokio_rustls::TlsConnector;
-use tokio_rustls::rustls::client::WebPkiServerVerifier;
 use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use tokio_rustls::rustls::client::{Resumption, WebPkiServerVerifier};
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::{ClientConfig, DigitallySignedStruct, Error as TlsError, RootCertStore, SignatureScheme};
@@ -44,8 +44,9 @@ struct Trusted {
 impl Trusted {
     fn new(certificates: Certificates) -> io::Result<Arc<Self>> {
         let mut roots = RootCertStore::empty();
-        for certificate in &certificates {
-            roots.add(certificate.clone()).map_err(invalid)?;
+        // A bundle can contain authorities that rustls does not support.
+        if let (0, _) = roots.add_parsable_certificates(certificates.iter().cloned()) {
+            return Err(invalid("none of its certificates can be used as an authority"));
         }
         let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider()).build();
         Ok(Arc::new(Self { certificates, verifier: verifier.map_err(invalid)? }))
@@ -122,7 +123,10 @@ impl Authorities {
     pub fn client_config(self: Arc<Self>) -> ClientConfig {
         let versions = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
         let builder = versions.expect("ring supports the default versions of TLS");
-        builder.dangerous().with_custom_certificate_verifier(self).with_no_client_auth()
+        let mut config = builder.dangerous().with_custom_certificate_verifier(self).with_no_client_auth();
+        // A resumed session skips the verification, so a withdrawn authority would stay trusted.
+        config.resumption = Resumption::disabled();
+        config
     }
 
     /// Returns what makes the TLS connections of such a client.

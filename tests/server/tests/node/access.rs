@@ -435,3 +435,30 @@ async fn a_note_is_set_only_with_the_role_write_and_read_only_by_its_tenant() {
     let stranger = client(&node, ROOT).await.attach(writer.handle);
     super::is_refused(stranger.note("owner", None, &call).await, ErrorKind::UnknownNamespace);
 }
+
+#[tokio::test]
+async fn a_client_skips_a_certificate_that_it_cannot_use_and_resumes_no_session_of_a_withdrawn_authority() {
+    let folders = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let [Some((cert, _, mut options)), Some((other, ..))] = folders.each_ref().map(with_certificate) else {
+        return skipped("no openssl to make a certificate");
+    };
+    let address = address_to_keep();
+    options.arguments.extend(["--metrics-listen".to_owned(), address.replace("127.0.0.1", "0.0.0.0")]);
+    let _node = Node::start(options);
+    let file = folders[0].path().join("ca.pem");
+    let unusable = "-----BEGIN CERTIFICATE-----\nQUJD\n-----END CERTIFICATE-----\n";
+    fs::write(&file, fs::read_to_string(cert).unwrap() + unusable).unwrap();
+    let connector = kvkeep_tls::Authorities::of_file(&file).unwrap().connector();
+    let connect = async || {
+        let tcp = TcpStream::connect(&address).await.unwrap();
+        stream::connect_tls(&connector, "localhost".try_into().unwrap(), tcp).await
+    };
+    // The server's tickets arrive before its reply.
+    let (mut read, mut write) = connect().await.unwrap();
+    write.write_frame(b"GET /metrics HTTP/1.1\r\nhost: here\r\n\r\n", &[], None, None, || false).await.unwrap();
+    read.read_to_string(&mut String::new()).await.unwrap();
+
+    fs::copy(other, &file).unwrap();
+    let refusal = connect().await.map(drop).unwrap_err().to_string();
+    assert!(refusal.contains("certificate"), "{refusal}");
+}

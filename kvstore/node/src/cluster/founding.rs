@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use futures_util::future::join_all;
 use kvkeep_cluster::founding::{Founding, FoundingVerdict, SeedAnswer};
-use kvkeep_core::MemberId;
+use kvkeep_core::{ErrorKind, MemberId, Result};
 use kvkeep_proto::v1::NoCluster;
 use kvkeep_proto::v1::node_hello::{Inquiry, Purpose};
 
@@ -38,14 +38,9 @@ impl<'a> Founder<'a> {
         verdict == FoundingVerdict::Begin
     }
 
-    /// A node up to release 0.5 takes the inquiry for an ordinary hello, which it accepts only if it has a cluster.
     async fn ask(&self, seed: &str) -> SeedAnswer {
         let asking = self.cluster.identity.dial(seed, MemberId(0), Purpose::Inquiry(Inquiry {}), DIAL_TIMEOUT);
-        match asking.await.map(|(_, reply)| reply.no_cluster) {
-            Ok(Some(NoCluster { start, is_first })) => SeedAnswer::NoCluster { start, is_first },
-            Ok(None) => SeedAnswer::HasCluster,
-            Err(_) => SeedAnswer::Unknown,
-        }
+        seed_answer(asking.await.map(|(_, reply)| reply.no_cluster))
     }
 
     fn explain(&self, verdict: FoundingVerdict, caller: Option<&str>) {
@@ -79,5 +74,30 @@ impl<'a> Founder<'a> {
                 );
             }
         }
+    }
+}
+
+/// A node up to release 0.5 takes the inquiry for the hello of a node with the number 0. If it has a cluster, it accepts that while it
+/// starts, and refuses it as a removed member afterwards.
+fn seed_answer(reply: Result<Option<NoCluster>>) -> SeedAnswer {
+    match reply {
+        Ok(Some(NoCluster { start, is_first })) => SeedAnswer::NoCluster { start, is_first },
+        Ok(None) => SeedAnswer::HasCluster,
+        Err(error) if error.kind() == ErrorKind::Denied => SeedAnswer::HasCluster,
+        Err(_) => SeedAnswer::Unknown,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kvkeep_core::catalogue::removed_member;
+
+    use super::*;
+    use crate::clients::starting;
+
+    #[test]
+    fn the_refusal_of_an_older_member_shows_that_it_has_a_cluster() {
+        assert_eq!(seed_answer(Err(removed_member(MemberId(0)))), SeedAnswer::HasCluster);
+        assert_eq!(seed_answer(Err(starting())), SeedAnswer::Unknown);
     }
 }

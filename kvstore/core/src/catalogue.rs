@@ -25,6 +25,8 @@ pub const MAX_TENANTS: usize = 1024;
 pub const MAX_NAMESPACES_PER_TENANT: usize = 1024;
 /// Most members of one cluster, without those that were removed.
 pub const MAX_MEMBERS: usize = 64;
+/// The name of all nodes without the setting `node_name`.
+pub const DEFAULT_NODE_NAME: &str = "node-0";
 /// Name of tenant 0, which every store has.
 pub const DEFAULT_TENANT: &str = "default";
 /// A number that no tenant ever gets, so that a client with it owns nothing and can create nothing.

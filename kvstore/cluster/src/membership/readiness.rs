@@ -40,6 +40,7 @@ pub enum Wait {
 /// The wait of one node, from its start until it is ready.
 #[derive(Debug, Default)]
 pub struct Comeback {
+    is_new: bool,
     /// The uptime at which the node first had the newest state.
     caught_up_at: Option<Duration>,
     progress: Option<Progress>,
@@ -54,9 +55,22 @@ struct Progress {
 }
 
 impl Comeback {
+    /// `is_new`: the node's data folder was empty at its start.
+    pub fn new(is_new: bool) -> Self {
+        Self { is_new, ..Self::default() }
+    }
+
     /// Returns what the node still waits for. `None`: it is ready, and need not ask again.
     pub async fn check(&mut self, log: &impl MemberLog, node: &impl SessionNode) -> Option<Wait> {
-        self.find_wait(log, node).await.unwrap_or(Some(Wait::Majority))
+        let wait = self.find_wait(log, node).await.unwrap_or(Some(Wait::Majority))?;
+        let seen = members(log);
+        let now = seen.get(log.own()).and_then(|own| own.status.uptime).unwrap_or_default();
+        let repaired_bytes = seen.0.iter().fold(0, |sum, member| member.status.repaired_bytes.wrapping_add(sum));
+        if self.is_stuck(now, wait, repaired_bytes) {
+            tracing::warn!(?wait, "the repair is stuck, so this node is ready without it: see `kvkeep cluster status`");
+            return None;
+        }
+        Some(wait)
     }
 
     async fn find_wait(&mut self, log: &impl MemberLog, node: &impl SessionNode) -> Result<Option<Wait>> {
@@ -68,24 +82,26 @@ impl Comeback {
         if let Some(member) = seen.0.iter().find(|member| is_early && may_be_running(member)) {
             return Ok(Some(Wait::Member(member.node)));
         }
-        predecessors::retire(log).await?;
+        predecessors::retire(log, self.is_new).await?;
         let members = node.members();
         let sessions = sessions_awaiting_copies(node, &members).await;
         let lacks_vote = log.groups().await?.iter().any(|group| awaits_vote(group, &members));
-        let wait = match sessions {
-            0 if lacks_vote => Wait::Vote,
-            0 => return Ok(None),
-            _ => Wait::Copies(sessions),
-        };
-        let repaired_bytes = members.0.iter().fold(0, |sum, member| member.status.repaired_bytes.wrapping_add(sum));
-        if self.is_stuck(now, sessions, repaired_bytes) {
-            tracing::warn!(?wait, "the repair is stuck, so this node is ready without it: see `kvkeep cluster status`");
-            return Ok(None);
-        }
-        Ok(Some(wait))
+        Ok(match sessions {
+            0 => lacks_vote.then_some(Wait::Vote),
+            _ => Some(Wait::Copies(sessions)),
+        })
     }
 
-    fn is_stuck(&mut self, now: Duration, sessions: u64, repaired_bytes: u64) -> bool {
+    fn is_stuck(&mut self, now: Duration, wait: Wait, repaired_bytes: u64) -> bool {
+        let sessions = match wait {
+            Wait::Copies(sessions) => sessions,
+            Wait::Vote => 0,
+            // No repair can advance during an outage, so its time begins again afterwards.
+            Wait::Majority | Wait::OwnDisk | Wait::Member(_) => {
+                self.progress = None;
+                return false;
+            }
+        };
         let last = self.progress.get_or_insert(Progress { at: now, fewest_sessions: sessions, repaired_bytes });
         if sessions < last.fewest_sessions || repaired_bytes != last.repaired_bytes {
             *last = Progress { at: now, fewest_sessions: sessions.min(last.fewest_sessions), repaired_bytes };
@@ -151,10 +167,19 @@ mod tests {
     #[test]
     fn a_repair_is_stuck_only_if_it_neither_copies_bytes_nor_completes_sessions() {
         let mut comeback = Comeback::default();
-        assert!(!comeback.is_stuck(Duration::ZERO, 9, 0));
-        assert!(!comeback.is_stuck(STUCK_AFTER, 9, 100));
-        assert!(!comeback.is_stuck(STUCK_AFTER * 2, 8, 100));
-        assert!(!comeback.is_stuck(STUCK_AFTER * 5 / 2, 9, 100));
-        assert!(comeback.is_stuck(STUCK_AFTER * 3, 8, 100));
+        assert!(!comeback.is_stuck(Duration::ZERO, Wait::Copies(9), 0));
+        assert!(!comeback.is_stuck(STUCK_AFTER, Wait::Copies(9), 100));
+        assert!(!comeback.is_stuck(STUCK_AFTER * 2, Wait::Copies(8), 100));
+        assert!(!comeback.is_stuck(STUCK_AFTER * 5 / 2, Wait::Copies(9), 100));
+        assert!(comeback.is_stuck(STUCK_AFTER * 3, Wait::Copies(8), 100));
+    }
+
+    #[test]
+    fn an_outage_does_not_count_as_a_stuck_repair() {
+        let mut comeback = Comeback::default();
+        assert!(!comeback.is_stuck(Duration::ZERO, Wait::Copies(9), 0));
+        assert!(!comeback.is_stuck(STUCK_AFTER, Wait::Majority, 0));
+        assert!(!comeback.is_stuck(STUCK_AFTER * 2, Wait::Copies(9), 0));
+        assert!(comeback.is_stuck(STUCK_AFTER * 3, Wait::Copies(9), 0));
     }
 }

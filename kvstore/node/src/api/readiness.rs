@@ -93,7 +93,7 @@ impl Readiness {
     pub async fn come_back(self: Arc<Self>) {
         let Some(cluster) = &self.cluster else { return };
         let membership: &Membership = &cluster.membership;
-        let mut comeback = Comeback::default();
+        let mut comeback = Comeback::new(membership.is_new());
         loop {
             let began = Instant::now();
             let wait = comeback.check(membership, &*self.sessions.replicas).await;
@@ -105,7 +105,7 @@ impl Readiness {
             }
         }
         tracing::info!("this node is ready, so the next one may stop");
-        while !predecessors::retire(membership).await.unwrap_or(false) {
+        while !predecessors::retire(membership, membership.is_new()).await.unwrap_or(false) {
             sleep(RETIRE_EVERY).await;
         }
     }

@@ -160,6 +160,11 @@ impl Membership {
         let address = identity.address.clone();
         self.catalogue.apply(CatalogueCommand::UpdateMember { member, name, address }).await.map(|_| ())
     }
+
+    /// Whether this node had no raft log at its start.
+    pub(crate) fn is_new(&self) -> bool {
+        !self.cluster.identity.has_restarted
+    }
 }
 
 impl MemberLog for Membership {

@@ -22,6 +22,7 @@ use std::time::Duration;
 
 use kvkeep_archive::ArchiveSection;
 use kvkeep_codec::Lossless;
+use kvkeep_core::catalogue::DEFAULT_NODE_NAME;
 use kvkeep_core::{DirectoryLimits, LeaseLimits, PolicyKind, Result};
 use kvkeep_crypto::EncryptionSection;
 use kvkeep_store::config::{DramSection, NvmeSection, StoreConfig, StoreLimits};
@@ -224,7 +225,7 @@ pub struct ClusterSection {
 impl Default for Config {
     fn default() -> Self {
         Self {
-            node_name: "node-0".into(),
+            node_name: DEFAULT_NODE_NAME.into(),
             data_dir: PathBuf::from("kvkeep-data"),
             policy: PolicyKind::Sage,
             policy_clock: PolicyClock::Monotonic,

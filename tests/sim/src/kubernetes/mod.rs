@@ -172,7 +172,12 @@ fn needs_admin(cluster: &Cluster) -> Option<String> {
         .map(|record| (Some(record.id), record.address.clone(), record.draining))
         .collect();
     if members != expected {
-        return Some(format!("the members, their addresses and drains are {members:?} instead of {expected:?}"));
+        let gone = members.iter().filter(|member| !expected.contains(member)).filter_map(|member| member.0);
+        let held = cluster.newest(|sessions| Vec::from_iter(gone.clone().flat_map(|node| sessions.of_replica(node))));
+        let held = Vec::from_iter(held.iter().map(|(name, session)| (&name.id, &session.replicas)));
+        return Some(format!(
+            "the members, their addresses and drains are {members:?} instead of {expected:?}. The others hold {held:?}"
+        ));
     }
     if exists(cluster, BRIEF) {
         return Some("a session does not expire".into());

@@ -120,6 +120,7 @@ impl Server {
     }
 
     async fn run(self: Arc<Self>) {
+        let is_new = self.member().is_none();
         let (member, addresses) = match self.member() {
             Some(member) => (member, Vec::new()),
             None => joining::join(&self).await,
@@ -140,11 +141,11 @@ impl Server {
         self.spawn(connections::follow_catalogue(Arc::clone(&self), Arc::clone(&log)));
         self.spawn(clock::watch(Arc::clone(&self), Arc::clone(&node)));
         self.spawn(clock::expire(Arc::clone(&self), Arc::clone(&node)));
-        self.come_back(&log, &node).await;
+        self.come_back(&log, &node, is_new).await;
     }
 
-    async fn come_back(&self, log: &SimMembership, node: &SimNode) {
-        let mut comeback = Comeback::default();
+    async fn come_back(&self, log: &SimMembership, node: &SimNode, is_new: bool) {
+        let mut comeback = Comeback::new(is_new);
         loop {
             let wait = comeback.check(log, node).await;
             if std::mem::replace(&mut *self.wait.lock(), wait) != wait {
@@ -155,7 +156,7 @@ impl Server {
             }
             self.world().sleep(CHECK_EVERY).await;
         }
-        while !predecessors::retire(log).await.unwrap_or(false) {
+        while !predecessors::retire(log, is_new).await.unwrap_or(false) {
             self.world().sleep(RETIRE_EVERY).await;
         }
     }

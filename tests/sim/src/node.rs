@@ -527,6 +527,11 @@ impl OtherNodes for SimNode {
         self.cluster.bug == Some(Bug::LateLookups)
     }
 
+    /// Outside of Kubernetes, the first node acts as during an upgrade. The planted bugs change only plain appends.
+    fn has_conditions(&self) -> bool {
+        self.cluster.bug.is_none() && (self.cluster.pods.is_some() || self.member != MemberId::FIRST)
+    }
+
     fn replace_after(&self) -> Duration {
         if self.host.server.is_some() { kubernetes::REPLACE_AFTER } else { REPLACE_AFTER }
     }

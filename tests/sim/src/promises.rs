@@ -13,7 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use kvkeep_core::session::{Session, SessionCommand, SessionName, SessionOutcome, SessionTable};
+use kvkeep_core::session::{ReplicaAck, Session, SessionCommand, SessionName, SessionOutcome, SessionTable};
 use kvkeep_core::{Digest, Durability, MemberId};
 
 use crate::disk::{Disk, number};
@@ -118,15 +118,10 @@ impl Promises {
         let Ok(command) = SessionCommand::decode(command_bytes) else {
             return self.fail(|| format!("the command at index {index} cannot be read"));
         };
-        let valid: Vec<MemberId> = match &command {
-            SessionCommand::Append { acks, .. } => {
-                let is_valid = |node: MemberId, epoch| epoch != 0 && self.sessions.gc_epoch(node) == epoch;
-                acks.iter().filter(|ack| is_valid(ack.node, ack.gc_epoch)).map(|ack| ack.node).collect()
-            }
-            _ => Vec::new(),
-        };
+        let is_valid = |ack: &&ReplicaAck| ack.gc_epoch != 0 && self.sessions.gc_epoch(ack.node) == ack.gc_epoch;
+        let valid = Vec::from_iter(command.acks().iter().filter(is_valid).map(|ack| ack.node));
         let inner = match command.clone() {
-            SessionCommand::Enter { command, .. } => *command,
+            SessionCommand::Enter { command, .. } | SessionCommand::IfCopies { command, .. } => *command,
             command => command,
         };
         let built_uid = match &inner {

@@ -110,7 +110,9 @@ pub async fn append<N: SessionNode, F: Future<Output = Result<Option<PartList>>>
         if is_strict && !cuts_damage {
             keep_one_whole(node, name, session, &acks).await?;
         }
-        let mut outcome = node.change(&new.command(acks)).await.map_err(repeatable)?;
+        // During an upgrade, `confirm` makes up for an acknowledgement that has become invalid.
+        let copies = if is_strict && node.has_conditions() { required() } else { 1 };
+        let mut outcome = node.change(&new.command(acks).if_copies(copies)).await.map_err(repeatable)?;
         match &mut outcome {
             // If the session was truncated in the meantime, this append is not a repetition, and the next attempt checks its blocks.
             SessionOutcome::StaleAcks => {

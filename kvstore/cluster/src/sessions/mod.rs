@@ -164,6 +164,9 @@ pub trait OtherNodes: Send + Sync + 'static {
     /// Whether an append is acknowledged with a single copy if no further node stores one.
     fn accepts_fewer_copies(&self) -> bool;
 
+    /// Whether all nodes are known to apply the commands of [`EDIT_VERSION`](kvkeep_core::session::EDIT_VERSION).
+    fn has_conditions(&self) -> bool;
+
     /// Time without a heartbeat after which the replicas of a node are replaced.
     fn replace_after(&self) -> Duration;
 

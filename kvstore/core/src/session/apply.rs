@@ -137,6 +137,14 @@ impl SessionTable {
                 self.known(&name)?.check_revision(&name.id, revision)?;
                 self.apply(*command, index, now_ms, writes)
             }
+            SessionCommand::IfCopies { copies, command } => {
+                if self.valid(command.acks()).len() < usize::from(copies) {
+                    return Ok(SessionOutcome::StaleAcks);
+                }
+                let outcome = self.apply(*command, index, now_ms, writes)?;
+                self.note_edits(writes);
+                Ok(outcome)
+            }
             SessionCommand::Edit(edit) => self.edit(*edit, index, now_ms, writes),
             SessionCommand::Redate { now_ms, names } => {
                 self.redate(&names, now_ms, writes);

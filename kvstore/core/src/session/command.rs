@@ -198,6 +198,14 @@ pub enum SessionCommand {
         /// The sessions.
         names: Vec<SessionName>,
     },
+    /// Applies an append or an edit only if enough of its acknowledgements are still valid. Otherwise a single disk would hold the new
+    /// end, and its loss would damage the session. It needs version 8.
+    IfCopies {
+        /// The fewest valid acknowledgements.
+        copies: u8,
+        /// The command.
+        command: Box<Self>,
+    },
 }
 
 /// A session in [`SessionCommand::Leave`].
@@ -335,11 +343,29 @@ impl SessionCommand {
         }
     }
 
-    /// Returns the command without its condition.
+    /// Makes an append or an edit depend on this many of its acknowledgements, or on all if it has fewer.
+    #[must_use]
+    pub fn if_copies(self, copies: usize) -> Self {
+        match u8::try_from(copies.min(self.acks().len())) {
+            Ok(copies @ 2..) => Self::IfCopies { copies, command: Box::new(self) },
+            _ => self,
+        }
+    }
+
+    /// Returns the command without its conditions.
     pub fn without_condition(&self) -> &Self {
         match self {
-            Self::If { command, .. } => command,
+            Self::If { command, .. } | Self::IfCopies { command, .. } => command.without_condition(),
             _ => self,
+        }
+    }
+
+    /// Returns the acknowledgements of an append or an edit.
+    pub fn acks(&self) -> &[ReplicaAck] {
+        match self.without_condition() {
+            Self::Append { acks, .. } => acks,
+            Self::Edit(edit) => &edit.acks,
+            _ => &[],
         }
     }
 

@@ -41,7 +41,7 @@ pub struct SessionEdit {
 }
 
 impl SessionTable {
-    /// Whether an edit or a redating has been applied. All nodes then know the commands of [`EDIT_VERSION`], even those that are away.
+    /// Whether a command of [`EDIT_VERSION`] has changed a session. All nodes then know these commands, even those that are away.
     pub fn has_edits(&self) -> bool {
         self.has_edits
     }

@@ -282,6 +282,29 @@ fn an_append_needs_an_acknowledgement_that_still_counts() {
     assert!(matches!(m.apply(with_text(&[])), Ok(SessionOutcome::Appended { repeated: true, .. })), "it is there");
 }
 
+#[test]
+fn an_append_that_needs_two_copies_is_refused_if_one_of_them_may_have_been_collected() {
+    let mut m = Machine::default();
+    m.open(0).unwrap();
+    let node = MemberId(2);
+    let append = |gc_epoch| SessionCommand::Append {
+        name: name(0),
+        uid: 1,
+        weights_version: WeightsVersion(1),
+        from_block: 0,
+        digests: vec![digest(0)],
+        text: Some(text(0, 16)),
+        acks: vec![ACK, ReplicaAck { node, gc_epoch }],
+    };
+    for epoch in [1, 2] {
+        assert_eq!(m.apply(SessionCommand::BeginGc { node }), Ok(SessionOutcome::GcEpoch(epoch)));
+    }
+    assert_eq!(m.apply(append(1).if_copies(2)), Ok(SessionOutcome::StaleAcks));
+    assert_eq!(m.get(0).blocks(), 0);
+    assert!(matches!(m.apply(append(2).if_copies(3)), Ok(SessionOutcome::Appended { copies: 2, .. })));
+    assert!(m.reloaded().has_edits());
+}
+
 /// Sessions of older versions were stored without replicas.
 #[test]
 fn a_session_from_before_there_were_clusters_has_its_blocks_on_the_first_node() {

@@ -30,6 +30,12 @@ pub(crate) fn new_branch(session: &SessionId) -> Result<(SessionId, u64)> {
     Ok((SessionId::new(&branch_ids::make(session.as_str(), rand::random()))?, rand::random::<u64>().max(1)))
 }
 
+/// As [`SessionEdits::are_enabled`].
+pub(super) fn are_enabled(group: &SessionGroup, cluster: Option<&Arc<Cluster>>) -> bool {
+    let has_edits = group.stored().has_edits();
+    has_edits || cluster.is_none_or(|cluster| cluster.check_commands(EDIT_VERSION).is_ok())
+}
+
 impl SessionEdits {
     pub(super) fn new(group: &SessionGroup, blocks: &Arc<BlockStore>, cluster: Option<&Arc<Cluster>>) -> Self {
         Self {
@@ -55,8 +61,7 @@ impl SessionEdits {
 
     /// Whether all nodes can apply edits and conditions.
     pub(crate) fn are_enabled(&self) -> bool {
-        let has_edits = self.group.stored().has_edits();
-        has_edits || self.cluster.as_ref().is_none_or(|cluster| cluster.check_commands(EDIT_VERSION).is_ok())
+        are_enabled(&self.group, self.cluster.as_ref())
     }
 
     /// Reads the `if_revision` of a request.

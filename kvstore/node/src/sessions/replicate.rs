@@ -27,6 +27,7 @@ use kvkeep_rate::RateBudget;
 use kvkeep_store::get::Fetched;
 use kvkeep_store::{BlockStore, Caller};
 
+use super::edits;
 use super::erasures::Erasures;
 use super::group::SessionGroup;
 use super::removed_blocks::RemovedBlocks;
@@ -339,6 +340,10 @@ impl OtherNodes for Replicas {
 
     fn accepts_fewer_copies(&self) -> bool {
         self.config.accept_fewer_copies
+    }
+
+    fn has_conditions(&self) -> bool {
+        edits::are_enabled(&self.group, self.others().ok())
     }
 
     fn replace_after(&self) -> Duration {

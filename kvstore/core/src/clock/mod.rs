@@ -44,7 +44,7 @@ pub struct Times {
     pub block_stamp_ms: u64,
     /// The time by which blocks expire.
     pub block_passed_ms: u64,
-    /// Stamps that were given shortly before the present jumped forward, so that they look older than they are.
+    /// Stamps that may have been given just before the present jumped forward, so that they look older than they are.
     pub outdated: Range<u64>,
 }
 
@@ -156,14 +156,12 @@ impl NodeClock {
         {
             // What the only voter has stamped before its clock jumped may really be that old, as after a suspension.
             let start_ms = self.ignored_since.map_or(0, |since| before_ms + since);
-            // The leader can notice the jump later than this node, and stamps with the former time until then.
-            self.outdated = start_ms..before_ms + now + LARGE_JUMP_MS / 2;
+            // The stamps can be later than the former time, because the log's clock stands still while the agreed one is behind it.
+            self.outdated = start_ms..stamp_ms;
             self.outdated_until = now + DAY_MS;
         }
-        if self.outdated.contains(&stamp_ms) {
-            // The jump was taken back.
-            self.outdated = 0..0;
-        }
+        // The jump can be taken back.
+        self.outdated.end = self.outdated.end.min(stamp_ms);
         self.stamp_zero_ms = Some(zero_ms);
         self.learned = Some((Source::Voters, zero_ms));
         self.ignored_since = self.own.ignores_since().filter(|_| self.voters.is_alone());

@@ -161,14 +161,15 @@ fn a_small_jump_and_one_that_the_other_voters_share_count_after_ten_minutes() {
 fn stamps_that_the_present_leaves_behind_are_outdated() {
     let mut resumed = voter_of(1, NOON, None);
     assert!(resumed.read(MINUTE, NOON + 7 * DAY + MINUTE).outdated.is_empty());
-    assert_eq!(resumed.read(11 * MINUTE, NOON + 7 * DAY + 11 * MINUTE).outdated, NOON + MINUTE..NOON + 41 * MINUTE);
+    let present = NOON + 7 * DAY + 11 * MINUTE;
+    assert_eq!(resumed.read(11 * MINUTE, present).outdated, NOON + MINUTE..present);
 
     let behind = NOON - 30 * DAY;
     let mut outvoted = voter_of(3, behind, None);
     hear(&mut outvoted, 2, NOON, 0);
     assert_eq!(zeros(&mut outvoted, 0, behind), [behind; 2]);
     hear(&mut outvoted, 3, NOON + 5, 5);
-    assert_eq!(outvoted.read(5, behind + 5).outdated, 0..behind + 5 + 30 * MINUTE);
+    assert_eq!(outvoted.read(5, behind + 5).outdated, 0..NOON + 5, "the log's clock may have stood still at noon");
 }
 
 /// A session that is dated anew with such a stamp would be dated anew for ever.
@@ -179,5 +180,5 @@ fn the_present_is_never_outdated() {
     assert!(clock.read(11 * MINUTE, NOON + 7 * DAY + 11 * MINUTE).outdated.contains(&(NOON + 12 * MINUTE)));
     let corrected = clock.read(12 * MINUTE, NOON + 12 * MINUTE);
     assert_eq!(corrected.stamp_ms, NOON + 12 * MINUTE);
-    assert!(corrected.outdated.is_empty());
+    assert_eq!(corrected.outdated.end, corrected.stamp_ms);
 }

@@ -59,6 +59,9 @@ pub trait MemberLog: Send + Sync {
     /// Changes the catalogue.
     fn change(&self, command: CatalogueCommand) -> impl Future<Output = Result<CatalogueOutcome>> + Send;
 
+    /// Commits a command of the catalogue even if its outcome is known, and ignores that outcome.
+    fn commit(&self, command: &CatalogueCommand) -> impl Future<Output = Result<()>> + Send;
+
     /// Waits.
     fn pause(&self, time: Duration) -> impl Future<Output = ()> + Send;
 }

@@ -9,7 +9,9 @@
 use std::ops::Bound;
 use std::time::Duration;
 
-use kvkeep_core::{MemberId, Result};
+use kvkeep_core::catalogue::{CatalogueCommand, NO_TENANT};
+use kvkeep_core::session::SessionCommand;
+use kvkeep_core::{MemberId, NamespaceId, Result};
 
 use super::voters::{FEW_VOTERS, LOST_AFTER};
 use super::{GroupMember, MemberLog, members, predecessors};
@@ -86,10 +88,11 @@ impl Comeback {
         let members = node.members();
         let sessions = sessions_awaiting_copies(node, &members).await;
         let lacks_vote = log.groups().await?.iter().any(|group| awaits_vote(group, &members));
-        Ok(match sessions {
-            0 => lacks_vote.then_some(Wait::Vote),
-            _ => Some(Wait::Copies(sessions)),
-        })
+        match sessions {
+            0 if lacks_vote => Ok(Some(Wait::Vote)),
+            0 => secure_voters(log, node).await.map(|()| None),
+            _ => Ok(Some(Wait::Copies(sessions))),
+        }
     }
 
     fn is_stuck(&mut self, now: Duration, wait: Wait, repaired_bytes: u64) -> bool {
@@ -108,6 +111,13 @@ impl Comeback {
         }
         now >= last.at + STUCK_AFTER
     }
+}
+
+/// Makes sure that a majority of the voters would remember after a power cut who votes. A voter follows a change of the members only once
+/// it has stored that the change is committed, which it does at the latest with the next entry. Both commands change nothing.
+async fn secure_voters(log: &impl MemberLog, node: &impl SessionNode) -> Result<()> {
+    log.commit(&CatalogueCommand::RemoveNamespace { tenant: NO_TENANT, namespace: NamespaceId(0) }).await?;
+    node.change(&SessionCommand::Report { node: log.own(), complete: Vec::new(), missing: Vec::new() }).await.map(drop)
 }
 
 /// Whether a member that does not answer this node could be ready nevertheless, so that an orchestrator would rely on it.

@@ -280,6 +280,10 @@ mod tests {
             Err(Error::new(ErrorKind::Unavailable, "proposed"))
         }
 
+        async fn commit(&self, command: &CatalogueCommand) -> Result<()> {
+            self.change(command.clone()).await.map(drop)
+        }
+
         async fn pause(&self, _: Duration) {}
     }
 

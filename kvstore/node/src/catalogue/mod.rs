@@ -142,8 +142,16 @@ impl Registry {
         let known = self.shared.catalogue.read().answer(&command)?;
         match known {
             Some(outcome) => Ok(outcome),
-            None => self.group.propose::<Result<CatalogueOutcome>>(encode_command(&command)).await?,
+            None => self.propose(&command).await?,
         }
+    }
+
+    /// Writes a command to the log, and returns the answer of the rules.
+    ///
+    /// # Errors
+    /// As [`ConsensusGroup::propose`].
+    pub(crate) async fn propose(&self, command: &CatalogueCommand) -> Result<Result<CatalogueOutcome>> {
+        self.group.propose(encode_command(command)).await
     }
 
     /// Whether the command would change nothing, because its effect exists already.

@@ -215,6 +215,10 @@ impl MemberLog for Membership {
         self.catalogue.apply(command).await
     }
 
+    async fn commit(&self, command: &CatalogueCommand) -> Result<()> {
+        self.catalogue.propose(command).await.map(drop)
+    }
+
     async fn pause(&self, time: Duration) {
         tokio::time::sleep(time).await;
     }

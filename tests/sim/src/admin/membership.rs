@@ -204,6 +204,14 @@ impl MemberLog for SimMembership {
         }
     }
 
+    async fn commit(&self, command: &CatalogueCommand) -> Result<()> {
+        let command = serde_json::to_vec(command).expect("a command becomes JSON");
+        match self.groups[0].change::<CatalogueOutcome>(command).await {
+            Err(error) if error.kind() == kvkeep_core::ErrorKind::UnknownNamespace => Ok(()),
+            outcome => outcome.map(drop),
+        }
+    }
+
     async fn pause(&self, time: Duration) {
         self.cluster.world.sleep(time).await;
     }

@@ -166,8 +166,25 @@ def test_unknown_weights_share_nothing_and_name_the_option(engines, caplog):
         def digest(self):
             raise Unknown("the file has changed")
 
-    assert engines.start(weights=Replaced()).wait(60) is None
+    bound = engines.start(weights=Replaced())
+    assert bound.wait(60) is None and bound.has_given_up
     assert 'the file has changed. The option "weights_id"' in caplog.text
+
+
+def test_weights_that_cannot_be_read_for_a_while_are_shared_afterwards(engines, caplog):
+    class OnFaultyDisk:
+        is_readable = False
+
+        def digest(self):
+            if not self.is_readable:
+                raise Unknown("Input/output error") from OSError()
+            return digest_of("weights")
+
+    bound = engines.start(weights=(weights := OnFaultyDisk()))
+    assert bound.wait(60) is None and "retrying (Input/output error)" in caplog.text
+    weights.is_readable = True
+    eventually(lambda: bound.usable is not None and bound.problem is None)
+    assert found(fill(bound.usable)) == 2 and not bound.has_given_up
 
 
 def test_a_server_that_starts_later_is_named_and_then_used(own, caplog):

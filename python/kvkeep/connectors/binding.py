@@ -30,6 +30,8 @@ _CHECK_EVERY = 5.0
 _WARN_EVERY = 60.0
 """Seconds between two warnings about an unreachable server."""
 _SLOW_DIGEST = 2.0
+_MAX_READ_PAUSE = 300.0
+"""The pause between two attempts to read the weights doubles up to this number of seconds."""
 
 
 class Choice(NamedTuple):
@@ -87,10 +89,14 @@ class Binding:
         """The namespace can contain blocks with the keys of KVKeep 0.2."""
         self.is_starting = True
         """The first attempt is still running, so the namespace may be there in a moment."""
+        self.is_hashing = True
+        """The digest of the weights is not known yet."""
         self.is_ready = False
         """The server has the namespace and the regions, as far as is known."""
         self.problem: str | None = None
         """Why it is not ready."""
+        self.has_given_up = False
+        """It will never be ready."""
         self._is_stopped = False
         self._is_refused = False
         self._warned_at = 0.0
@@ -109,8 +115,17 @@ class Binding:
         namespace = self.namespace
         return None if self._is_refused else namespace
 
+    @property
+    def is_refused(self) -> bool:
+        return self._is_refused
+
+    @property
+    def has_ended(self) -> bool:
+        """It was stopped, or there will never be a namespace."""
+        return self._is_stopped or self.has_given_up
+
     def wait(self, seconds: float | None) -> kvkeep.Namespace | None:
-        """Returns the namespace as soon as it is chosen, or None after this time or if there will be none."""
+        """Returns the namespace as soon as it is chosen, or None after this time or if the weights are unknown."""
         if self.namespace is None:
             self._decided.wait(seconds)
         return self._namespace
@@ -141,7 +156,8 @@ class Binding:
 
     def _run(self) -> None:
         try:
-            weights = self._digest()
+            weights = self._digest_patiently()
+            self.is_hashing = False
             while not self._is_stopped:
                 self._woken.clear()
                 pause = self._attempt(weights)
@@ -150,12 +166,29 @@ class Binding:
                 self._woken.wait(pause) if self.is_ready else time.sleep(pause)
         except Unknown as e:
             self._complain(unknown_weights(e))
+            self.has_given_up = True
         except Exception as e:  # noqa: BLE001 (the engine continues, and must learn why it has no cache)
             self._log.exception("kvkeep: this engine runs without external cache")
             self.problem = repr(e)
+            self.has_given_up = True
         finally:
             self.is_starting = False
             self._decided.set()
+
+    def _digest_patiently(self) -> str:
+        """An error of the disk or of a network file system can pass."""
+        pause = _REFUSED_PAUSE
+        while True:
+            try:
+                return self._digest()
+            except Unknown as e:
+                if self._is_stopped or not isinstance(e.__cause__, OSError):
+                    raise
+                self._complain(f"kvkeep: the weights cannot be read, so nothing is loaded or saved; retrying ({e})")
+            self.is_starting = False
+            self._decided.set()
+            time.sleep(pause)
+            pause = min(2 * pause, _MAX_READ_PAUSE)
 
     def _digest(self) -> str:
         message = "kvkeep: reading the weights to identify them. Until that is done, nothing is loaded or saved"

@@ -1,4 +1,5 @@
 # Alert rules for Prometheus: add this file to `rule_files`. The jobs must have the names `kvkeep` and `kvkeep-gateway`.
+# The jobs that scrape vLLM can have any name.
 groups:
   - name: kvkeep
     rules:
@@ -180,3 +181,15 @@ groups:
         annotations:
           summary: The TLS certificate of the gateway on {{ $labels.instance }} expires within 14 days, or has expired
           description: Replace the files of --tls-cert and --tls-key. The gateway needs no restart.
+  - name: kvkeep-engines
+    rules:
+      - alert: KvkeepEngineWithoutCache
+        expr: >-
+          kvkeep_engine_without_cache > 0
+          or rate(vllm:kvkeep_uncached_requests_total[5m]) > 0
+          or rate(vllm:kvkeep_tier_uncached_requests_total[5m]) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: vLLM on {{ $labels.instance }} serves without KVKeep
+          description: It computes every prompt that its own cache lacks. The lines with "kvkeep:" in its log say why, and what to do.

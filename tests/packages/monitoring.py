@@ -3,7 +3,9 @@
 import contextlib
 import json
 import subprocess
+import threading
 import urllib.parse
+from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import openai
 import pytest
@@ -145,3 +147,35 @@ def test_uploads_that_are_merely_slow_raise_an_alert_until_they_end(site, tmp_pa
     prometheus.wait_for("UploadsLate")
     prometheus.wait_for("UploadsLate", fires=False)
     eventually(lambda: prometheus.values("kvkeep_archive_pending_sessions") == [0], SECONDS)
+
+
+@contextlib.contextmanager
+def scrape_target(values):
+    """Serves these metrics, and yields its address. tests/engines checks that the real vLLM exports them."""
+
+    class Page(BaseHTTPRequestHandler):
+        def do_GET(self):
+            self.send_response(200)
+            self.send_header("Content-Type", "text/plain; version=0.0.4")
+            self.end_headers()
+            self.wfile.write("".join(f"{name} {value}\n" for name, value in values.items()).encode())
+
+    with HTTPServer((own_host(), 0), Page) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        try:
+            yield "{}:{}".format(*server.server_address)
+        finally:
+            server.shutdown()
+
+
+@pytest.mark.parametrize(
+    "metric",
+    ["kvkeep_engine_without_cache", "vllm:kvkeep_uncached_requests_total", "vllm:kvkeep_tier_uncached_requests_total"],
+)
+def test_an_engine_that_serves_without_the_cache_raises_an_alert(metric):
+    values = {metric: 0}
+    with scrape_target(values) as address, Prometheus({"vllm": address}) as prometheus:
+        eventually(lambda: prometheus.values(f"count_over_time({metric}[1m]) > 2"), SECONDS, every=0.3)
+        assert not prometheus.alerts()
+        values[metric] = 1
+        prometheus.wait_for("EngineWithoutCache")

@@ -23,7 +23,7 @@ MAX_WAITING_BYTES = 256 << 20
 RETRY_SECONDS = 300.0
 """A request is repeated for this time after its end."""
 CLOSE_SECONDS = 10.0
-"""An engine that stops waits this long for its requests to be saved."""
+"""An engine that stops waits at least this long for its requests to be saved."""
 WARNING_SECONDS = 5.0
 """The log names a request that is unsaved for this long, or while the server is unreachable. That cannot wait for the
 stop, because vLLM kills its engine after a timeout, by default at once."""
@@ -135,8 +135,8 @@ class Conversations:
                     threading.Thread(target=self._run, name="kvkeep-sessions", daemon=True).start()
                     self._threads += 1
 
-    def close(self) -> None:
-        """Waits until all requests are saved, for at most `CLOSE_SECONDS`."""
+    def close(self, shutdown_timeout: float = 0.0) -> None:
+        """Waits until all requests are saved, for as long as the engine's user allows, or else `CLOSE_SECONDS`."""
         with self._changed:
             self._is_closed = True
             self._block_seconds = min(self._block_seconds, _CLOSING_BLOCK_SECONDS)
@@ -144,7 +144,7 @@ class Conversations:
                 self._log.info(
                     "kvkeep: the engine stops, and has yet to save a request of session %r", turn.hints.session
                 )
-            self._changed.wait_for(lambda: not self._waiting, CLOSE_SECONDS)
+            self._changed.wait_for(lambda: not self._waiting, max(shutdown_timeout, CLOSE_SECONDS))
             for turns in self._waiting.values():
                 for turn in turns:
                     self._report(turn, f"the engine has stopped, and {turn.problem}")

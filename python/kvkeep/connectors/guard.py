@@ -6,13 +6,14 @@ import abc
 import importlib.util
 import inspect
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
 import kvkeep
 
 from . import interfaces, uncached, versions
+from .option_values import switch
 
 
 @dataclass(frozen=True)
@@ -28,6 +29,11 @@ class Way:
         """For the constructor of a `Guarded` class. Raises UnknownVersion."""
         versions.check(self.name, self.log, any_version=any_version)
 
+    def export_misfit(self, options: Mapping[str, Any]) -> None:
+        """For vLLM's front end, which serves the metrics, but does not learn that another process replaces the class."""
+        if not versions.fits(self.name) and not switch("any_version", options.get("any_version")):
+            uncached.export_metric()
+
     def substitute(self, error: Exception) -> Any:
         """Returns the class that replaces a connector whose import or constructor has raised `error`."""
         if not all(map(importlib.util.find_spec, interfaces.WAYS[self.name].engines)):
@@ -37,9 +43,9 @@ class Way:
         # The warning waits for an instance, because the tier imports the connector's package without using it.
         def initialize(instance: Any, *args: Any, **kwargs: Any) -> None:
             instance.why = versions.explain(self.name, error)
-            self.log.warning("kvkeep: this engine runs without external cache: %s", instance.why)
             self.log.debug("kvkeep: the connector failed here", exc_info=error)
             base.__init__(instance, *args, **kwargs)
+            self.log.warning("kvkeep: this engine runs without external cache: %s", instance.why)
 
         unknown = dict.fromkeys(getattr(base, "__abstractmethods__", ()), uncached.nothing)
         return type(base.__name__, (base,), unknown | {"__init__": initialize})
@@ -50,6 +56,8 @@ class Guarded(abc.ABCMeta):
     or a new abstract method."""
 
     _way: Way
+    _counting: type | None = None
+    """Methods with which the substitute counts its requests in the connector's own metrics."""
 
     def __call__(cls, *args: Any, **kwargs: Any) -> Any:
         try:
@@ -60,7 +68,12 @@ class Guarded(abc.ABCMeta):
         except Exception as e:
             if not versions.untested(cls._way.name):
                 raise
-            return cls._way.substitute(e)(*args, **kwargs)
+            substitute = cls._way.substitute(e)
+            # With other interfaces, these methods could end the engine. `export_misfit` covers that case.
+            if cls._counting is not None and versions.fits(cls._way.name):
+                # A MultiConnector assigns counts by the name of the class.
+                substitute = type(cls.__name__, (cls._counting, substitute), {})
+            return substitute(*args, **kwargs)
 
     @property
     def __signature__(cls) -> inspect.Signature:

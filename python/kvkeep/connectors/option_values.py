@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from typing import Any
 
 from .. import _native
@@ -55,3 +56,8 @@ def switch(name: str, value: object) -> bool:
     if (word := value.strip().lower()) not in ("true", "yes", "on", "1", "false", "no", "off", "0", ""):
         raise ValueError(f"kvkeep's option {name}: {value!r} is neither true nor false")
     return word in ("true", "yes", "on", "1")
+
+
+def session_option(options: Mapping[str, object]) -> str | None:
+    """Returns the option that asks for sessions which survive a power cut, if one does. Raises ValueError."""
+    return next((name for name in ("durable_sessions", "persistent_sessions") if switch(name, options.get(name))), None)

@@ -7,6 +7,7 @@ classes by name, in whichever module. `guard` fills in the remaining abstract me
 from __future__ import annotations
 
 import contextlib
+import functools
 import importlib
 import inspect
 import itertools
@@ -18,6 +19,7 @@ from types import SimpleNamespace
 from typing import Any, NoReturn, Self
 
 from .conversations import SessionNotSaved
+from .option_values import session_option
 from .versions import UnknownVersion
 
 
@@ -26,6 +28,36 @@ def _returning(value: object) -> Callable[..., Any]:
 
 
 nothing = _returning(None)
+
+
+def refuse_sessions(options: Mapping[str, object], why: object) -> None:
+    """Raises ValueError if the options of an engine that cannot use the cache ask for sessions."""
+    if name := session_option(options):
+        raise ValueError(
+            f"kvkeep: this engine cannot store the sessions that {name} asks for: {why}. "
+            f"To serve without them, leave out that option, or --{name.removesuffix('_sessions')} of kvkeep serve"
+        )
+
+
+@functools.cache
+def export_metric() -> None:
+    """For a vLLM without a working connector, in the process that serves /metrics."""
+    with contextlib.suppress(ImportError):
+        from prometheus_client import Gauge
+
+        # vLLM removes all metrics whose names begin with "vllm:" when it creates its own.
+        text = "1 if this engine runs without KVKeep's connector. Its log says why."
+        Gauge("kvkeep_engine_without_cache", text, multiprocess_mode="max").set(1)
+
+
+def _exporting_metric(result: object) -> object:
+    """Returns a static method for the hook with which vLLM's front end creates a plug-in's metrics."""
+
+    def export(*_: Any, **__: Any) -> object:
+        export_metric()
+        return result
+
+    return staticmethod(export)
 
 
 def _find(usual_module: str, *names: str) -> Any:
@@ -54,9 +86,18 @@ def _connector(metadata: Any) -> type:
     """`metadata`: what the workers expect, in case only the scheduler's connector is replaced."""
     module = "vllm.distributed.kv_transfer.kv_connector.v1.base"
     metadata = metadata or _find(module, "KVConnectorMetadata")
+    base = _find(module, "KVConnectorBase_V1", "KVConnectorBase")
+
+    def initialize(self: Any, *args: Any, **kwargs: Any) -> None:
+        (base or object).__init__(self, *args, **kwargs)
+        config = getattr(self, "_kv_transfer_config", None)
+        refuse_sessions(getattr(config, "kv_connector_extra_config", {}), self.why)
+
     return _subclass(
         "UncachedConnector",
-        [_find(module, "KVConnectorBase_V1", "KVConnectorBase"), _find(module, "SupportsHMA")],
+        [base, _find(module, "SupportsHMA")],
+        __init__=initialize,
+        build_prom_metrics=_exporting_metric(None),
         requires_kv_delivery=False,
         get_num_new_matched_tokens=_returning((0, False)),
         request_finished_all_groups=_returning((False, None)),
@@ -88,6 +129,7 @@ def vllm_tier() -> type:
         "UncachedTier",
         [base],
         __init__=initialize,
+        build_metric_definitions=_exporting_metric({}),
         lookup=_returning(_find(module, "LookupResult").MISS),
         on_new_request=(lambda *_, **__: context()) if context else base.on_new_request,
         submit_store=refuse,

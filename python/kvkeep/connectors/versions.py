@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import importlib.metadata
 import importlib.util
 import logging
@@ -39,6 +40,15 @@ def check(way: str, log: logging.Logger, *, any_version: bool = False) -> None:
     if changes := _changes(way, engines):
         raise UnknownVersion(_refusal(way, engines, changes))
     log.warning("kvkeep: %s was not tested, but it has all interfaces that the %s uses", _named(engines), way)
+
+
+@functools.cache
+def fits(way: str) -> bool:
+    """Returns whether `check` accepts the installed releases."""
+    # The comparison itself can fail on a release that is very different.
+    with contextlib.suppress(Exception):
+        return not _changes(way, untested(way))
+    return False
 
 
 def supported(way: str, engine: str) -> tuple[str, ...]:

@@ -18,7 +18,7 @@ from vllm.v1.metrics.cache_hit_source import CacheHitSource
 
 import kvkeep
 
-from .. import guard, versions
+from .. import guard, uncached, versions
 from ..binding import unknown_weights
 from ..identity import Unknown
 from . import contact, layout, placement, values
@@ -70,10 +70,24 @@ def _check_endpoint(options: Options, engine: Engine | None) -> None:
         )
 
 
+class _Counting:
+    """See `guard.Guarded`."""
+
+    _requests = 0
+
+    def on_new_request(self, request) -> None:
+        self._requests += 1
+
+    def get_kv_connector_stats(self) -> Stats | None:
+        requests, self._requests = self._requests, 0
+        return Stats(data={"uncached_requests": requests}) if requests else None
+
+
 class KVKeepConnector(KVConnectorBase_V1, SupportsHMA, metaclass=guard.Guarded):
     """The KV connector. The documentation of the package describes it."""
 
     _way = guard.VLLM_CONNECTOR
+    _counting = _Counting
     _cache_hit_source = CacheHitSource.HOST
     supports_transfer_polling = True
     """Since 0.35, vLLM then notices the end of a load a step sooner."""
@@ -96,9 +110,15 @@ class KVKeepConnector(KVConnectorBase_V1, SupportsHMA, metaclass=guard.Guarded):
         except Unknown as e:
             self._identity, self._problem = None, str(e)
             if scheduler:
+                self._refuse_sessions(unknown_weights(e))
                 log.warning("%s", unknown_weights(e))
         except Unsupported as e:
+            self._refuse_sessions(str(e))
             log.warning("kvkeep: this engine runs without external cache: %s", e)
+
+    def _refuse_sessions(self, why: str) -> None:
+        """Ends an engine that would otherwise answer requests without storing the sessions that its options ask for."""
+        uncached.refuse_sessions(self._kv_transfer_config.kv_connector_extra_config, why.removeprefix("kvkeep: "))
 
     def _open(self, stages: Sequence[layout.Stage]):
         """Returns the shape, and a function that binds its namespace. Raises Unsupported."""
@@ -156,6 +176,9 @@ class KVKeepConnector(KVConnectorBase_V1, SupportsHMA, metaclass=guard.Guarded):
     def on_new_request(self, request) -> None:
         if self._side is None:
             self._stats_without_cache.count("unshared_requests")
+            self._stats_without_cache.count("uncached_requests")
+        elif why := self._side.final_problem():
+            self._refuse_sessions(why)
         self._add_request(request)
 
     @_safely(lambda: None)
@@ -308,10 +331,11 @@ class KVKeepConnector(KVConnectorBase_V1, SupportsHMA, metaclass=guard.Guarded):
         return Stats(data=data or {})
 
     @classmethod
-    def build_prom_metrics(cls, *args: Any, **kwargs: Any) -> PromMetrics | None:
+    def build_prom_metrics(cls, vllm_config, *args: Any, **kwargs: Any) -> PromMetrics | None:
         # The front end calls this without an instance, and so without a check of the release.
         try:
-            return PromMetrics(*args, **kwargs)
+            cls._way.export_misfit(vllm_config.kv_transfer_config.kv_connector_extra_config)
+            return PromMetrics(vllm_config, *args, **kwargs)
         except (AttributeError, TypeError) as e:
             log.warning("kvkeep: this release of vLLM does not export the connector's metrics: %s", e)
             return None

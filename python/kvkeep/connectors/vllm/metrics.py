@@ -19,6 +19,7 @@ COUNTERS = {
     "lookup_hit_tokens": "Cached tokens of these prompts that the engine's own cache did not have.",
     "recomputed_by_advice": "Prompts that were computed although they are cached, because this is faster.",
     "unshared_requests": "Requests that were computed without a lookup: their adapter or images are unknown, the probe has not passed, or the configuration is not supported.",
+    "uncached_requests": "Requests that arrived while the whole engine could not use the cache: it was not connected, had been reset, had failed its probe, or its configuration is not supported.",
     "resets": "Resets and changes of the weights, after which the engine shares no blocks until it is restarted.",
     "probe_mismatches": "Probes whose KV cache differs from that of the namespace; the engine neither loads nor saves.",
     "handovers": "Requests that found all blocks which a prefill engine had promised.",

@@ -91,6 +91,7 @@ class SchedulerSide:
         self._is_freed_whole = shape.is_plain and engine is not None
         self._saves_rest = options.save and engine is not None and not shape.has_states
         self._mixes_up_adapters = mixes_up_adapters(vllm_config)
+        self._shutdown_timeout = getattr(vllm_config, "shutdown_timeout", 0)
         self._conversations = Conversations(
             lambda: binding.usable, self.stats.count, log, durability=durability, max_save_seconds=options.max_save_seconds
         )
@@ -123,7 +124,12 @@ class SchedulerSide:
 
     # vLLM calls these methods.
 
+    def final_problem(self) -> str | None:
+        """Returns why this engine will never have a namespace, if that is certain."""
+        return self._binding.problem if self._binding.has_given_up else None
+
     def on_new_request(self, request) -> None:
+        self.stats.count("uncached_requests", self._binding.problem is not None or self._sharing.has_ended())
         params = request.kv_transfer_params if isinstance(request.kv_transfer_params, dict) else {}
         hints = self._hints.read(params.get("kvkeep", in_envelope(request.kv_hints)), request.session_id)
         limits = RequestLimits.of(params, self._options.locality)
@@ -327,7 +333,7 @@ class SchedulerSide:
         if self._announcer is not None:
             self._announcer.close()
         self._sharing.close()
-        self._conversations.close()
+        self._conversations.close(self._shutdown_timeout)
         self._binding.stop()
 
     # Loading.

@@ -11,7 +11,7 @@ thread, so they do not wait. Two other threads make the calls that wait. docs/en
 
 A chunk has all layers and ranks, so engines with different numbers of ranks share blocks only with vLLM's
 `canonical_layout`, or with MLA. The tier exports only the metrics `tier_probe_mismatches_total`,
-`tier_resets_total`, `tier_unshared_requests_total` and `tier_unvouched_tokens_total`.
+`tier_resets_total`, `tier_uncached_requests_total`, `tier_unshared_requests_total` and `tier_unvouched_tokens_total`.
 """
 
 from __future__ import annotations
@@ -88,7 +88,7 @@ _MAX_LOOKUP = 1.0
 _SETTLE_EVERY = 0.05
 _MAX_TOUCHES_WAITING = 64
 """Maximum number of requests whose touches wait for the server. Further touches are dropped: only the eviction policy uses them."""
-_COUNTERS = {f"vllm:kvkeep_tier_{name}": name for name in ("unshared_requests", "resets", "probe_mismatches", "unvouched_tokens")}
+_COUNTERS = {f"vllm:kvkeep_tier_{name}": name for name in ("uncached_requests", "unshared_requests", "resets", "probe_mismatches", "unvouched_tokens")}
 
 
 @dataclass(slots=True)
@@ -152,6 +152,22 @@ def _marks_default_limit(constructor: Callable) -> Callable:
     return constructor
 
 
+class _Counting:
+    """See `guard.Guarded`."""
+
+    _requests = 0
+
+    def on_new_request(self, req_context) -> TierRequestContext:
+        self._requests += 1
+        return TierRequestContext()
+
+    def get_stats(self) -> OffloadingConnectorStats:
+        stats = OffloadingConnectorStats()
+        stats.increase_counter("vllm:kvkeep_tier_uncached_requests", self._requests)
+        self._requests = 0
+        return stats
+
+
 class KVKeepTier(SecondaryTierManager, metaclass=guard.Guarded):
     """Stores the chunks of vLLM's host tier in KVKeep.
 
@@ -163,6 +179,7 @@ class KVKeepTier(SecondaryTierManager, metaclass=guard.Guarded):
     """
 
     _way = guard.VLLM_TIER
+    _counting = _Counting
     medium = getattr(Medium, "STORAGE", None)
 
     @_deprecated.accepts_options
@@ -326,6 +343,8 @@ class KVKeepTier(SecondaryTierManager, metaclass=guard.Guarded):
 
     @_safely(lambda *_, **__: TierRequestContext())
     def on_new_request(self, req_context) -> TierRequestContext:
+        if self._has_failed or self._sharing is None or self._sharing.has_ended() or self._binding.problem is not None:
+            self._counts["uncached_requests"] += 1
         if self._has_failed:
             self._counts["unshared_requests"] += 1
         elif self._sharing is not None:
@@ -506,6 +525,7 @@ class KVKeepTier(SecondaryTierManager, metaclass=guard.Guarded):
 
     @classmethod
     def build_metric_definitions(cls, extra_config) -> dict[str, OffloadingCounterMetadata]:
+        cls._way.export_misfit(extra_config)
         return {metric: OffloadingCounterMetadata(documentation=COUNTERS[name]) for metric, name in _COUNTERS.items()}
 
     def get_stats(self) -> OffloadingConnectorStats | None:

@@ -1,32 +1,36 @@
 """Supervises the programs that a command starts, so that they run and end together."""
 
-import contextlib
 import ctypes
-import os
 import signal
 import subprocess
 import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Self
 
+from . import _watcher
 from ._serve import ServeError
 
 _POLL_SECONDS = 0.05
-_STOP_SECONDS = 60
-"""The gateway needs up to 20 s for its requests, and 10 s for its saves."""
+_UNREADY_SECONDS = 5
+"""The time to end for a program that is still starting, and so has no requests to finish."""
 _PR_SET_PDEATHSIG = 1
 
 
 class Children:
-    """Stops the programs at the end of a `with` block, in the order of their start. A second signal kills them."""
+    """Stops the programs at the end of a `with` block, in the order of their start. A second Ctrl-C kills them."""
 
-    def __init__(self) -> None:
+    def __init__(self, stop_seconds: float = 60) -> None:
+        """`stop_seconds`: the time that all programs together get to end, after which they are killed."""
+        self._stop_seconds = stop_seconds
         self._running: dict[str, subprocess.Popen[bytes]] = {}
+        self._unready: set[str] = set()
         self._signals = 0
+        self._mark = _watcher.new_mark()
         self.meanwhile: Callable[[], None] = lambda: None
         """Is called again and again during every `run_until`."""
 
     def __enter__(self) -> Self:
+        self._watcher = _watcher.start(self._mark)
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             # nohup ignores SIGHUP.
             if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:
@@ -34,8 +38,8 @@ class Children:
         return self
 
     def _count(self, number: int, _: object) -> None:
-        # A closed terminal sends SIGHUP twice.
-        self._signals = max(self._signals, 1) if number == signal.SIGHUP else self._signals + 1
+        # A closed terminal sends SIGHUP twice, and both a pod's hook and the kubelet can send SIGTERM.
+        self._signals = self._signals + 1 if number == signal.SIGINT else max(self._signals, 1)
 
     def start(
         self,
@@ -51,7 +55,7 @@ class Children:
         try:
             self._running[name] = subprocess.Popen(
                 command,
-                env=environment,
+                env={**environment, **_watcher.variables(self._mark)},
                 stdin=subprocess.DEVNULL,
                 stdout=stdout,
                 stderr=stderr,
@@ -75,19 +79,25 @@ class Children:
             time.sleep(_POLL_SECONDS)
         raise KeyboardInterrupt
 
-    def wait_for_end(self, has_ended: Callable[[], object], seconds: float = _STOP_SECONDS) -> None:
+    def wait_for_start(self, name: str, is_ready: Callable[[], object]) -> None:
+        """As `run_until`."""
+        self._unready.add(name)
+        self.run_until(is_ready)
+        self._unready.remove(name)
+
+    def wait_for_end(self, has_ended: Callable[[], object], seconds: float) -> None:
         limit = time.monotonic() + seconds
         while not has_ended() and self._signals <= 1 and time.monotonic() < limit:
             time.sleep(_POLL_SECONDS)
 
-    def _stop(self, process: subprocess.Popen[bytes]) -> None:
+    def _stop(self, process: subprocess.Popen[bytes], seconds: float) -> None:
         process.terminate()
-        self.wait_for_end(lambda: process.poll() is not None)
-        # An engine's workers can outlive it, and would keep the GPU's memory.
-        with contextlib.suppress(ProcessLookupError):
-            os.killpg(process.pid, signal.SIGKILL)
+        self.wait_for_end(lambda: process.poll() is not None, seconds)
+        process.kill()
         process.wait()
 
     def __exit__(self, *_: object) -> None:
-        for process in self._running.values():
-            self._stop(process)
+        limit = time.monotonic() + self._stop_seconds
+        for name, process in self._running.items():
+            self._stop(process, _UNREADY_SECONDS if name in self._unready else limit - time.monotonic())
+        _watcher.finish(self._mark, self._watcher.pid)

@@ -2,6 +2,7 @@
 
 import contextlib
 import importlib.util
+import itertools
 import json
 import os
 import platform
@@ -13,6 +14,11 @@ from . import _programs
 
 _PROBE_SECONDS = 20
 _FAST_LINK_CORES = 32
+_CGROUP_LIMITS = (
+    "/sys/fs/cgroup{}/memory.max",
+    "/sys/fs/cgroup{}/memory.high",
+    "/sys/fs/cgroup/memory{}/memory.limit_in_bytes",
+)
 
 
 def torch_build(kind: str) -> str:
@@ -46,12 +52,34 @@ def may_have_fast_link() -> bool:
     return platform.machine() == "aarch64" and len(os.sched_getaffinity(0)) >= _FAST_LINK_CORES
 
 
+def memory_limit() -> int:
+    """Returns the memory of the host, or the tightest limit of this process's cgroup and its ancestors if that is less."""
+    limits = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")]
+    groups = {Path("/")}
+    with contextlib.suppress(OSError):
+        for line in Path("/proc/self/cgroup").read_text().splitlines():
+            _, controllers, group = line.split(":", 2)
+            if not controllers or "memory" in controllers.split(","):
+                groups |= {Path(group), *Path(group).parents}
+    for group, pattern in itertools.product(groups, _CGROUP_LIMITS):
+        with contextlib.suppress(OSError, ValueError):
+            limits.append(int(Path(pattern.format(group)).read_text()))
+    return min(limits)
+
+
+def available_memory() -> int:
+    """Returns the memory for an engine on a CPU, which must not shrink when a restart finds the cache full."""
+    cached = 0
+    for file in Path("/dev/shm").glob(f"kvkeep-{os.getuid()}-*/*"):
+        with contextlib.suppress(OSError):
+            cached += file.stat().st_blocks * 512
+    available = int(Path("/proc/meminfo").read_text().partition("MemAvailable:")[2].split()[0]) << 10
+    return min(available + min(cached, available), memory_limit())
+
+
 def memory_share(parts: int, max_bytes: int) -> int:
     """Returns a fraction of the memory of the host or the container, in whole MiB. /dev/shm usually allows half."""
-    limits = [max_bytes * parts, os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")]
-    for path in ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes"):
-        with contextlib.suppress(OSError, ValueError):
-            limits.append(int(Path(path).read_text()))
+    limits = [max_bytes * parts, memory_limit()]
     with contextlib.suppress(OSError):
         shared = os.statvfs("/dev/shm")
         # A tmpfs without a limit reports no blocks.

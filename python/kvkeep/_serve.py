@@ -8,7 +8,6 @@ import json
 import os
 import re
 import shlex
-import signal
 import subprocess
 import sys
 import time
@@ -18,7 +17,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NoReturn
 
-from . import _hardware, _native, _offloading, _programs, _running, _vllm
+from . import _drain, _hardware, _native, _offloading, _programs, _running, _vllm
+from .connectors.option_values import session_option
 
 ABOUT = """\
 Starts vLLM with KVKeep as its external KV cache. The model and all other flags go to `vllm serve`.
@@ -69,7 +69,11 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
     for kind, description in _SESSION_KINDS.items():
         kinds.add_argument(f"--{kind}", dest="sessions", action="store_const", const=kind, help=description)
     parser.add_argument("--data-dir", metavar="DIR", help="folder of the cache (default: ~/.local/share/kvkeep)")
-    parser.add_argument("--dram", metavar="SIZE", help="memory for the cache (default: a quarter of what is available)")
+    parser.add_argument(
+        "--dram",
+        metavar="SIZE",
+        help="memory for the cache (default: a quarter of what is available, up to half of /dev/shm)",
+    )
     parser.add_argument(
         "--nvme", metavar="SIZE", help="disk space for the cache, or off (default: half of what is free, up to 64GiB)"
     )
@@ -112,12 +116,24 @@ def serve(flags: argparse.Namespace, for_vllm: Sequence[str]) -> NoReturn:
         if flags.sessions or flags.option or _names_server(flags):
             raise ServeError(f"{_TRANSFER} configures KVKeep already. Leave out either it or kvkeep's own flags")
         print(f"kvkeep: {_TRANSFER} configures KVKeep already, so vLLM starts with its flags unchanged")
-    else:
-        try:
-            _serve_with_cache(flags, for_vllm, plain.environment)
-        except NoCache as e:
-            print(_vllm.WITHOUT_CACHE, _native._printable(str(e)))
-    _vllm.become(plain.arguments, os.environ | plain.environment)
+        _vllm.become(plain.arguments, os.environ | plain.environment)
+    try:
+        _serve_with_cache(flags, plain.arguments, plain.environment)
+    except NoCache as e:
+        if asked := _asked_sessions(flags):
+            raise ServeError(f"{e}. To serve without KVKeep and its sessions, leave out {asked}") from None
+        _vllm.become_without_cache(_native._printable(str(e)), plain.arguments, os.environ | plain.environment)
+
+
+def _asked_sessions(flags: argparse.Namespace) -> str | None:
+    """Returns the flag with which the user has asked for sessions that last."""
+    if flags.sessions:
+        return f"--{flags.sessions}"
+    try:
+        name = session_option(_options(flags.option))
+    except ValueError as e:
+        raise ServeError(str(e)) from None
+    return name and f"--option {name}"
 
 
 def _serve_with_cache(flags: argparse.Namespace, for_vllm: Sequence[str], variables: dict[str, str]) -> NoReturn:
@@ -146,8 +162,9 @@ def _serve_with_cache(flags: argparse.Namespace, for_vllm: Sequence[str], variab
         lines += [("routers", "vllm-router routes chats by their prefix only if you add --enable-scale-out")]
     for name, what in lines:
         say(name, what.replace(client.endpoint, client.public_endpoint))
-    keeper = _keep_server(client) if client.endpoint.startswith("local:") else None
-    _vllm.become(launch.arguments, os.environ | launch.environment, _vllm.SecondStart(for_vllm, replaced, keeper))
+    second = None if _asked_sessions(flags) else _vllm.SecondStart(for_vllm, replaced)
+    private_server = client.endpoint if client.endpoint.startswith("local:") else None
+    _vllm.become(launch.arguments, os.environ | launch.environment, second, private_server)
 
 
 def names_kvkeep(for_vllm: Sequence[str]) -> bool:
@@ -214,9 +231,10 @@ def launch_of(flags: argparse.Namespace, endpoint: str, for_vllm: Sequence[str])
         outer |= {"kv_role": theirs.get("kv_role", "kv_both"), "kv_connector": "MultiConnector"}
         transfer = common | outer | {"kv_connector_extra_config": {"connectors": [theirs, transfer]}}
     # Finished requests are appended to their sessions in the background.
-    for default in (["--shutdown-timeout", "10"], ["--enable-prompt-tokens-details"]):
-        if not has_flag(arguments, default[0], f"--no-{default[0][2:]}"):
-            arguments += default
+    if _drain.given_in(arguments) is None:
+        arguments += [_drain.FLAG, str(_drain.LAST_SAVES)]
+    if not has_flag(arguments, "--enable-prompt-tokens-details", "--no-enable-prompt-tokens-details"):
+        arguments += ["--enable-prompt-tokens-details"]
     return Launch([*arguments, _TRANSFER, json.dumps(transfer)])
 
 
@@ -321,10 +339,13 @@ def start_server(client: _native.Client, flags: argparse.Namespace) -> str:
     try:
         client.namespaces(timeout=_START_SECONDS if is_private else 2.0)
     except _native.Error as e:
-        if is_private:
-            kind = ServeError if flags.sessions or _names_server(flags) else NoCache
-            raise kind(f"the KVKeep server does not start: {e}") from None
-        return f"none at the moment, so the engine computes all prompts until the server answers: {e}"
+        asked_sessions = _asked_sessions(flags)
+        if is_private and (asked_sessions or _names_server(flags)):
+            raise ServeError(f"the KVKeep server does not start: {e}") from None
+        if asked_sessions and not e.retryable:
+            raise ServeError(f"{asked_sessions} needs a server that accepts this engine: {e}") from None
+        why = f"the server does not start: {e}" if is_private else e
+        return f"none at the moment, so the engine computes all prompts until the server answers: {why}"
     folder, _, query = client.endpoint.removeprefix("local:").partition("?")
     if is_private:
         _running.announce("server", f"local:{Path(folder).absolute()}")
@@ -333,11 +354,13 @@ def start_server(client: _native.Client, flags: argparse.Namespace) -> str:
         environment = os.environ | {"KVKEEP_ENDPOINT": client.endpoint}
         # A node that is not ready yet fails the command, but serves engines and shows its tiers.
         status = subprocess.run(command, env=environment, capture_output=True, check=False, timeout=10)
-        sizes = {tier["tier"]: tier["capacity_bytes"] for tier in json.loads(status.stdout)["tiers"]}
+        shown = json.loads(status.stdout)["tiers"]
+        sizes = {tier["tier"]: tier["capacity_bytes"] for tier in shown}
+        has_disk = any(tier["tier"] == "nvme" and tier["used_bytes"] + tier["free_bytes"] for tier in shown)
     except (OSError, subprocess.SubprocessError, ValueError, KeyError):
         return "the server answers, but `kvkeep status` does not show its sizes"
-    if flags.sessions and not sizes.get("nvme"):
-        raise ServeError(f"--{flags.sessions} needs a server with disk space, and this one has none")
+    if (asked_sessions := _asked_sessions(flags)) and not has_disk:
+        raise ServeError(f"{asked_sessions} needs a server with disk space, and this one has none")
     tiers = ", ".join(f"{_size(size)} of {tier}" for tier, size in sizes.items() if size)
     asked = urllib.parse.parse_qs(query)
     if not is_private or "ready" not in asked or asked["ready"] != asked.get("dram"):
@@ -383,10 +406,14 @@ def _is_for_cpus() -> bool:
 def _limit_cpu_cache(launch: Launch) -> None:
     """vLLM would take nearly all memory of the host for its own cache."""
     sizing = ("--kv-cache-memory-bytes", "--gpu-memory-utilization", "--config")
-    if _CPU_CACHE not in os.environ and not has_flag(launch.arguments, *sizing):
-        import psutil
-
-        launch.environment[_CPU_CACHE] = str(max(1, psutil.virtual_memory().available // 8 // _GIB))
+    if _CPU_CACHE in os.environ or has_flag(launch.arguments, *sizing):
+        return
+    memory = _hardware.available_memory()
+    if memory >= 4 * _GIB:
+        launch.environment[_CPU_CACHE] = str(max(1, memory // 8 // _GIB))
+    else:
+        # The variable takes only whole GiB.
+        launch.arguments += [sizing[0], str(memory // 4)]
 
 
 def masked(given: Sequence[str]) -> list[str]:
@@ -402,22 +429,3 @@ def masked(given: Sequence[str]) -> list[str]:
         else:
             arguments.append("..." if is_secret else argument)
     return arguments
-
-
-def _keep_server(client: _native.Client) -> int:
-    """A private server ends without clients, and vLLM becomes one only after it has loaded the model.
-
-    Returns the id of the process that stays its client."""
-    engine = os.getpid()
-    if keeper := os.fork():
-        return keeper
-    try:
-        signal.signal(signal.SIGINT, signal.SIG_DFL)
-        for descriptor in (0, 1, 2):
-            os.dup2(os.open(os.devnull, os.O_RDWR), descriptor)
-        while os.getppid() == engine:
-            with contextlib.suppress(_native.Error):
-                client.namespaces()
-            time.sleep(2)
-    finally:
-        os._exit(0)

@@ -22,7 +22,7 @@ async def create_engine_config():
     if "--loads-slowly" in sys.argv:
         time.sleep(10)
     if "--broken" in sys.argv or ("--use-replayssm" in sys.argv and "--kv-transfer-config" in sys.argv):
-        raise ValueError("refused by vLLM")
+        raise ValueError("refused by vLLM, which takes no KV connector here")
 
 def main():
     asyncio.run(create_engine_config())
@@ -255,7 +255,10 @@ def test_a_gguf_model_stays_with_vllm_unless_conversations_are_asked_for(serve, 
 def test_the_engine_starts_although_the_default_server_does_not(serve, tmp_path):
     (tmp_path / "kvkeep").write_text("not a folder")
     done = serve("model")
-    assert started(done) == {"arguments": ["serve", "model"]} and "server does not start" in done.stdout
+    assert "server does not start" in done.stdout
+    # The connector starts the server as soon as that is possible.
+    assert started(done)["transfer"]["kv_connector_extra_config"] == {"endpoint": f"local:{tmp_path}/kvkeep"}
+    assert serve("model", "--option=persistent_sessions=true").returncode == 1
 
 
 @pytest.mark.parametrize(

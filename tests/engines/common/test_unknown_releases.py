@@ -14,7 +14,6 @@ from changes.with_lmcache import OURS
 from harness import BLOCK, MODELS, connector, prompt
 from kvkeep.connectors import guard, versions
 from quick_engine import QuickEngine
-from services import Services, get
 
 WITHOUT_CACHE = "this engine runs without external cache"
 LENGTH = 2 * BLOCK + 5
@@ -71,17 +70,6 @@ def test_the_newest_vllm_answers_although_lmcaches_connector_does_not_fit_it(tmp
     with QuickEngine(tmp_path / "log", OURS | {"kv_role": "kv_both"}, release=newest, **SHORT) as engine:
         assert engine.call(ask, length=LENGTH) == computed
     assert f"{WITHOUT_CACHE}: kvkeep's lmcache connector does not support" in engine.log.read_text()
-
-
-def test_kvkeep_serve_starts_an_engine_that_refuses_connectors(server, tmp_path):
-    """The refusal comes from another process, after the model was loaded, as vLLM's own for Whisper does."""
-    with Services(tmp_path) as services:
-        scheduler = ("--scheduler-cls", "refusing_scheduler.RefusingScheduler")
-        port = services.engine(MODELS / "small", "--endpoint", server.endpoint, *scheduler)
-        services.wait()
-        assert get(f"{port}/v1/models")
-    before, _ = (tmp_path / "service-0.log").read_text().split(WITHOUT_CACHE)
-    assert "this scheduler takes no connector" in before
 
 
 def test_sglang_answers_without_the_cache_and_says_why(server, tmp_path):

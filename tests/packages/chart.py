@@ -378,5 +378,30 @@ class Chart(unittest.TestCase):
         ]:
             self.assertIn(message, helm(values(**wrong)).stderr)
 
+    def test_the_gateways_grace_period_follows_its_shutdown_timeout(self):
+        def values(**more):
+            return STORAGE | {"tokens": "tokens", "gateway": {"engine": "http://vllm:8000", "secret": "chats"} | more}
+
+        for seconds, grace in [(None, 50), ("", 50), (0, 30), (600, 630), ("600", 630), (1_000_000, 1_000_030)]:
+            spec = render(values(shutdownTimeoutSeconds=seconds))["Deployment"]["spec"]["template"]["spec"]
+            flags = [flag for flag in spec["containers"][0]["command"] if "shutdown" in flag]
+            self.assertEqual(flags, [] if seconds in (None, "") else [f"--shutdown-timeout={seconds}"])
+            self.assertEqual(spec["terminationGracePeriodSeconds"], grace)
+        for wrong in (-1, 1.5, "5min", "010", True):
+            self.assertIn("shutdownTimeoutSeconds", helm(values(shutdownTimeoutSeconds=wrong)).stderr)
+        self.assertIn("set gateway.shutdownTimeoutSeconds", helm(values(args=["--shutdown-timeout=60"])).stderr)
+
+    def test_the_servers_grace_period_follows_its_shutdown_timeout(self):
+        for config, grace in [
+            ("", 30),
+            ("[shutdown]\n#timeout_ms = 90000\n[archive]\ntimeout_ms = 1000", 30),
+            ("[dram]\n[shutdown] # [slow disks]\ntimeout_ms = 120_500 # 2 min\n[nvme]", 126),
+            ('[shutdown]\ntimeout_ms = "1min 30s"', 95),
+            ("shutdown.timeout_ms = '1.5m'", 95),
+            ('shutdown = {timeout_ms = "1h"}', 3605),
+            ('[shutdown]\ntimeout_ms = "40000ms"', 45),
+        ]:
+            self.assertEqual(pod({"config": config})["terminationGracePeriodSeconds"], grace, config)
+
 
 unittest.main()

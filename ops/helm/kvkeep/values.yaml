@@ -115,6 +115,8 @@ gateway:
   # Who may read the metrics on the port 8101, which need no token and name the tenants: peers of a NetworkPolicy. Default: all pods.
   metricsFrom: []       # [{namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: monitoring}}}]
   replicas: 2
+  # Time that running requests get when a pod stops. The pod's grace period is 30 s longer. Default: 20
+  shutdownTimeoutSeconds: null
   args: []              # [--cache-ttl=7d]
   resources: {requests: {cpu: 500m, memory: 1Gi}}
   # Of the pods.

@@ -25,8 +25,8 @@ metadata:
     {{- end }}
     {{- with .Values.annotations }}{{ toYaml . | nindent 4 }}{{ end }}
 spec:
-  # The server stops within 25 s (shutdown.timeout_ms).
-  terminationGracePeriodSeconds: 30
+  # The server stops within shutdown.timeout_ms.
+  terminationGracePeriodSeconds: {{ add (include "kvkeep.shutdownSeconds" .) 5 }}
   {{- with include "kvkeep.account" . }}
   serviceAccountName: {{ quote . }}
   {{- end }}
@@ -232,6 +232,23 @@ spec:
 {{- define "kvkeep.ownListen" -}}
 {{- if regexMatch `(?m)^[^#\n]*\bgrpc["']?\s*=` (.Values.config | default "") }}true{{ end }}
 {{- range .Values.env }}{{ if eq .name "KVKEEP_LISTEN" }}true{{ end }}{{ end }}
+{{- end }}
+
+{{- /* The server's shutdown.timeout_ms from `config`, in whole seconds. It can be a number, or text such as "1min 30s". */}}
+{{- define "kvkeep.shutdownSeconds" -}}
+{{- $config := regexReplaceAll `#.*` (.Values.config | default "") "" | replace "\"" "" | replace "'" "" | lower }}
+{{- $setting := regexFind `(?m)^\s*(\[\s*shutdown\s*\][^\[]*?|shutdown\s*(\.|=\s*\{).*?)\btimeout_ms\s*=.*` $config }}
+{{- $value := regexReplaceAll `(?s).*timeout_ms\s*=|_` $setting "" | default "25000" }}
+{{- $ms := 0.0 }}
+{{- range regexFindAll `[\d.]+\s*[a-z]*` $value -1 }}
+  {{- $unit := regexFind `[a-z]+` . }}
+  {{- $factor := 1 }}
+  {{- if hasPrefix "s" $unit }}{{ $factor = 1000 }}{{ end }}
+  {{- if regexMatch `^(m$|min)` $unit }}{{ $factor = 60000 }}{{ end }}
+  {{- if hasPrefix "h" $unit }}{{ $factor = 3600000 }}{{ end }}
+  {{- $ms = addf $ms (mulf (regexFind `[\d.]+` .) $factor) }}
+{{- end }}
+{{- divf $ms 1000 | ceil | int64 }}
 {{- end }}
 
 {{- /* Memory of the pod: the DRAM tier, an eighth of it for indexes and buffers, and 2 GiB. --set passes 1.5 as text, which `add` would read as 0. */}}

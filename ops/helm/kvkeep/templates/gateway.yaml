@@ -7,7 +7,7 @@
 {{- /* A misspelt `tls` would leave the gateways without encryption, and a misspelt `engine` would leave them out. */}}
 {{- $kinds := dict "engine" "string" "secret" "string" "files" "string" "tls" "string" "service" "map" "metricsFrom" "slice"
       "args" "slice" "resources" "map" "annotations" "map" "nodeSelector" "map" "tolerations" "slice" }}
-{{- range $name, $value := omit $gateway "replicas" }}
+{{- range $name, $value := omit $gateway "replicas" "shutdownTimeoutSeconds" }}
   {{- $kind := get $kinds $name }}
   {{- if not $kind }}{{ fail (printf "gateway.%s is unknown: `helm show values` lists the names" $name) }}{{ end }}
   {{- if and $value (not (kindIs $kind $value)) }}
@@ -18,6 +18,14 @@
 {{- if not (and (eq .Values.mode "storage") .Values.tokens $gateway.secret) }}
 {{- fail "gateway.engine needs the mode storage, tokens and gateway.secret" }}
 {{- end }}
+{{- range $gateway.args }}
+  {{- if hasPrefix "--shutdown-timeout" . }}
+    {{- fail "gateway.args: set gateway.shutdownTimeoutSeconds instead of --shutdown-timeout, so that the pod's grace period follows it" }}
+  {{- end }}
+{{- end }}
+{{- /* 0 is a value, too. Without one, the flag is left out, since the image can be of a release that lacks it. */}}
+{{- $hasTimeout := not (or (kindIs "invalid" $gateway.shutdownTimeoutSeconds) (eq (toString $gateway.shutdownTimeoutSeconds) "")) }}
+{{- $timeout := ternary (int64 $gateway.shutdownTimeoutSeconds) 20 $hasTimeout }}
 {{- $service := $gateway.service | default dict }}
 {{- $port := ternary "http" "https" (empty $gateway.tls) }}
 {{- $servers := list }}
@@ -40,8 +48,8 @@ spec:
       labels: {{ include "kvkeep.gatewayLabels" . }}
       annotations: {{ merge dict ($gateway.annotations | default dict) (dict "prometheus.io/scrape" "true" "prometheus.io/port" "8101") | toJson }}
     spec:
-      # The pause before the stop, 20 s for running requests, and the last deletions of KV cache.
-      terminationGracePeriodSeconds: 50
+      # Besides the running requests, it covers the pause before the stop, and the last saves and deletions of KV cache.
+      terminationGracePeriodSeconds: {{ add $timeout 30 }}
       nodeSelector: {{ toJson ($gateway.nodeSelector | default dict) }}
       tolerations: {{ toJson ($gateway.tolerations | default list) }}
       automountServiceAccountToken: false
@@ -59,6 +67,9 @@ spec:
             {{- if $gateway.tls }}
             - --tls-cert=/etc/kvkeep/gateway-tls/tls.crt
             - --tls-key=/etc/kvkeep/gateway-tls/tls.key
+            {{- end }}
+            {{- if $hasTimeout }}
+            - --shutdown-timeout={{ $timeout }}
             {{- end }}
             - --tokens-file=/etc/kvkeep/tokens/tokens
             - --endpoint={{ join "," $servers }}

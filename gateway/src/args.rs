@@ -177,10 +177,18 @@ pub struct Limits {
     /// Longest time for which the engine may send nothing
     #[arg(long, value_name = "TIME", default_value = "30min", value_parser = positive_duration)]
     pub engine_timeout: Duration,
+    /// Time that running requests get after SIGTERM, in seconds or with a unit. Their saves can take 15 s longer
+    #[arg(long, value_name = "TIME", default_value = "20s", value_parser = seconds)]
+    pub shutdown_timeout: Duration,
 }
 
 fn duration(text: &str) -> Result<Duration, String> {
     units::duration(text, None)
+}
+
+/// vLLM's flag of the same name takes a plain number.
+fn seconds(text: &str) -> Result<Duration, String> {
+    units::duration(text, Some(Duration::from_secs(1)))
 }
 
 fn positive_duration(text: &str) -> Result<Duration, String> {

@@ -44,6 +44,7 @@ mod warnings;
 
 use std::process::ExitCode;
 use std::sync::Arc;
+use std::time::Instant;
 
 use clap::{CommandFactory as _, Parser as _};
 use kvkeep_input::printable;
@@ -112,9 +113,11 @@ async fn serve(args: &Args) -> anyhow::Result<()> {
     let gateway = Arc::new(Gateway::new(args, engine, cache, database));
     let admission = Admission::new(tenants, args);
     let stopping = CancellationToken::new();
+    let timeout = args.limits.shutdown_timeout;
     if let Some((port, recorder)) = monitors {
         tracing::info!("metrics are at {}/metrics", port.url()?);
-        tokio::spawn(port.serve(monitor.probes_and_metrics(recorder, Arc::clone(&admission.memory)), stopping.clone()));
+        let router = monitor.probes_and_metrics(recorder, Arc::clone(&admission.memory));
+        tokio::spawn(port.serve(router, stopping.clone(), timeout));
     }
     println!("kvkeep-gateway is ready at {}/v1", port.url()?);
 
@@ -124,8 +127,11 @@ async fn serve(args: &Args) -> anyhow::Result<()> {
             _ = interrupt.recv() => {}
         }
         stopping.cancel();
+        Instant::now()
     };
-    tokio::join!(stop, port.serve(http::router(&gateway, admission, &monitor), stopping.clone()));
-    gateway.cache.close().await;
+    let router = http::router(&gateway, admission, &monitor);
+    let (stopped_at, ()) = tokio::join!(stop, port.serve(router, stopping.clone(), timeout));
+    let time_left = || timeout.saturating_sub(stopped_at.elapsed());
+    tokio::join!(gateway.wait_for_websockets(time_left()), gateway.cache.close(time_left));
     Ok(())
 }

@@ -73,7 +73,7 @@ services:
       interval: 5s
       start_period: 1h          # the engine downloads and loads its model first
     depends_on: [kvkeepd, vllm]
-    stop_grace_period: 45s
+    stop_grace_period: 45s      # must be 25 s longer than --shutdown-timeout, by default 20 s
     restart: unless-stopped
     read_only: true
     tmpfs: [/tmp]               # for SQLite

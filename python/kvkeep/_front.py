@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Self
 
+from . import _drain
 from ._serve import ServeError, name_of
 
 _NAMES = {
@@ -63,10 +64,12 @@ class Front:
 
     flags: list[str]
     keys: list[str]
+    shutdown_timeout: int
 
     @classmethod
     def take_from(cls, engine: Command, options: Sequence[str]) -> Self:
         """`options` are further flags of the gateway, as NAME=VALUE."""
+        timeout = _take_shutdown_timeout(engine, options)
         given = {setting: engine.take(*names) for setting, names in _NAMES.items()}
         for flag in filter(_UNSUPPORTED.fullmatch, [*map(name_of, engine.arguments), *engine.environment]):
             raise ServeError(f"the gateway has nothing like {flag}. Leave out either it or --conversations")
@@ -84,7 +87,18 @@ class Front:
         flags += [f"--{name_of(text).lstrip('-')}{text[len(name_of(text)) :]}" for text in options]
         if not _is_loopback(host) and not keys and "--tokens-file" not in map(name_of, flags):
             raise ServeError(f"--host {host} would let other hosts read all conversations. Add --api-key KEY")
-        return cls([f"--listen=[{host}]:{port}" if ":" in host else f"--listen={host}:{port}", *flags], keys)
+        return cls([f"--listen=[{host}]:{port}" if ":" in host else f"--listen={host}:{port}", *flags], keys, timeout)
+
+
+def _take_shutdown_timeout(engine: Command, options: Sequence[str]) -> int:
+    if any(_drain.is_flag(f"--{option.lstrip('-')}") for option in options):
+        raise ServeError(f"the gateway and the engine stop together, so set their time with {_drain.FLAG} SECONDS")
+    try:
+        seconds = _drain.seconds_of(_drain.given_in(engine.arguments))
+    except ValueError as e:
+        raise ServeError(str(e)) from None
+    engine.take(*(name_of(argument) for argument in engine.arguments if _drain.is_flag(argument)))
+    return seconds
 
 
 def _origins_in(text: str) -> list[str]:

@@ -17,13 +17,15 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from . import _chat, _llama, _native, _programs, _running, _serve
+from . import _chat, _drain, _llama, _native, _programs, _running, _serve
 from ._children import Children
 from ._front import Command, Front
 from ._serve import ServeError, say
 
 _IDLE_SECONDS = 2
 """A private server ends this long after its last client. It gets no signal, since other engines may share it."""
+_SERVER_STOP_SECONDS = 60
+"""Only for a server that hangs, since it limits its own stop."""
 _LOOPBACK = "127.0.0.1"
 
 
@@ -36,6 +38,7 @@ These flags then apply to the gateway:
   --tls-cert, --tls-key      or the engines' names for them
   --allow-origin             or --cors-origins, --allowed-origins
   --allow-host
+  --shutdown-timeout         seconds that running requests get after a signal (default: 20)
 It refuses --uds, --api-prefix, --grpc, --headless and the other --ssl-* flags.
 Unless you set them, llama-server gets --parallel 1 and a --slot-save-path in /dev/shm."""
     group = parser.add_argument_group("conversations", about)
@@ -86,8 +89,6 @@ class _Server:
             sizes = _serve.start_server(self._client, flags)
         except _native.Error as e:
             raise ServeError(str(e)) from None
-        except _serve.NoCache as e:
-            sizes = f"none, because {e}"
         self.lines = {"server": self._client.public_endpoint, "cache": sizes}
         self.folder = _serve.server_folder(Path(named) if self._is_private else _serve.default_folder())
         self._asked = time.monotonic()
@@ -112,14 +113,14 @@ class _Server:
         if server_process(self.folder):
             say("server", "runs until its last client has left")
         else:
-            children.wait_for_end(has_ended)
+            children.wait_for_end(has_ended, _SERVER_STOP_SECONDS)
 
 
 class _Engine:
     """Listens on loopback, with a key that only the gateway knows."""
 
     def __init__(
-        self, flags: argparse.Namespace, given: Command, is_llama: bool, cleanup: contextlib.ExitStack
+        self, flags: argparse.Namespace, given: Command, is_llama: bool, timeout: int, cleanup: contextlib.ExitStack
     ) -> None:
         # vLLM and llama-server can bind this port, whereas the kernel gives it to nobody else meanwhile.
         reserved = cleanup.enter_context(socket.socket())
@@ -128,7 +129,7 @@ class _Engine:
         reserved.bind((_LOOPBACK, 0))
         self._port = reserved.getsockname()[1]
         self.key = secrets.token_hex(16)
-        self.gateway_flags = [f"--engine=http://{_LOOPBACK}:{self._port}"]
+        self.gateway_flags = [f"--engine=http://{_LOOPBACK}:{self._port}", f"{_drain.FLAG}={timeout}"]
         kind = [f"--{flags.sessions}"] if flags.sessions else []
         if is_llama:
             slots = (given.take("--slot-save-path") or [cleanup.enter_context(_llama.slot_folder())])[-1]
@@ -140,6 +141,7 @@ class _Engine:
             if _serve.names_kvkeep(given.arguments):
                 raise ServeError("with --conversations, configure KVKeep by --endpoint and --option instead of JSON")
             own = [*kind, *(f"--option={option}" for option in flags.option)]
+            own += [_drain.FLAG, str(max(timeout, _drain.LAST_SAVES))]
             self.name = "vLLM"
             self.command = [sys.executable, "-P", "-m", "kvkeep", "serve", *given.arguments, *own]
         self.command += ["--host", _LOOPBACK, "--port", str(self._port)]
@@ -181,12 +183,12 @@ def serve(flags: argparse.Namespace, for_engine: Sequence[str]) -> None:
     """Returns after a signal. Raises ServeError."""
     for_llama = _llama.arguments_for(for_engine)
     given = Command(for_llama or list(for_engine), dict(os.environ))
-    children = Children()
     # For llama-server, the gateway is also the connector.
     front = Front.take_from(given, flags.gateway + (flags.option if for_llama else []))
+    children = Children(front.shutdown_timeout + _drain.AFTERWARDS)
     database = "".join(given.take("KVKEEP_DATABASE"))
     with contextlib.suppress(KeyboardInterrupt), contextlib.ExitStack() as cleanup:
-        engine = _Engine(flags, given, bool(for_llama), cleanup)
+        engine = _Engine(flags, given, bool(for_llama), front.shutdown_timeout, cleanup)
         server = _Server(flags)
         cleanup.callback(server.leave, children)
         cleanup.enter_context(children)
@@ -201,11 +203,12 @@ def serve(flags: argparse.Namespace, for_engine: Sequence[str]) -> None:
             for name, what in (server.lines | {"engine": shlex.join(_serve.masked(engine.command))}).items():
                 say(name, what)
         children.start(engine.name, engine.command, common | engine.variables, signal.SIGTERM)
-        children.run_until(engine.is_ready)
+        children.wait_for_start(engine.name, engine.is_ready)
         _running.announce("gateway", url)
         say("messages", _place_of_messages(database, front.flags))
         needs_key = bool(front.keys) or _serve.has_flag(front.flags, "--tokens-file")
         chat = "KVKEEP_TOKEN=KEY " * needs_key + "kvkeep chat" + f" --url {url}" * (url != _chat.DEFAULT_URL)
         say("gateway", f"ready at {url} (try: {chat})")
-        cleanup.callback(say, "stopping", "running requests can finish, unless you press Ctrl-C again")
+        stopping = f"running requests get {front.shutdown_timeout} s ({_drain.FLAG}), unless you press Ctrl-C again"
+        cleanup.callback(say, "stopping", stopping)
         children.run_until()

@@ -121,6 +121,20 @@ def test_blocks_that_never_arrive_are_reported(ns, caplog):
     assert engine.counts == {"sessions_appended": 1, "sessions_incomplete": 1} and stored(ns) == [text(1, 40)]
 
 
+def test_an_engine_that_stops_waits_for_the_server_as_long_as_its_user_allows(ns, monkeypatch):
+    monkeypatch.setattr(conversations, "CLOSE_SECONDS", 0.0)
+    engine = Engine(ns)
+    engine.ns = None
+    engine.finish([1, 2], blocks=False)
+    stop = threading.Thread(target=engine.queue.close, args=(120,))
+    stop.start()
+    attempts = engine.attempts
+    eventually(lambda: engine.attempts > attempts + 3)
+    engine.ns = ns
+    stop.join()
+    assert (engine.counts, stored(ns)) == ({"sessions_appended": 1}, [[1, 2]])
+
+
 def test_every_request_that_is_not_saved_is_reported(ns, caplog, monkeypatch):
     monkeypatch.setattr(conversations, "MAX_WAITING_BYTES", 10_000)
     monkeypatch.setattr(conversations, "CLOSE_SECONDS", 0.1)

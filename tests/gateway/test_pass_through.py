@@ -5,6 +5,7 @@ import itertools
 import json
 import random
 import socket
+import subprocess
 import zlib
 
 import pytest
@@ -86,6 +87,20 @@ def test_a_websocket_is_tunnelled(recorder, proxy):
         assert b" 101 " in lines.readline() and b"upgrade: websocket\r\n" in list(iter(lines.readline, b"\r\n"))
         connection.sendall(b"frame\n")
         assert lines.readline() == b"FRAME\n"
+
+
+def test_a_stopping_gateway_waits_for_a_websocket(recorder, server):
+    recorder.replies["/v1/realtime"] = 101, {"Connection": "Upgrade", "Upgrade": "websocket"}, b""
+    with Gateway(recorder.url, server.endpoint, "--shutdown-timeout=1h") as stopping:
+        with socket.create_connection((stopping.host, 8100), timeout=30) as client, client.makefile("rb") as lines:
+            client.sendall(b"GET /v1/realtime HTTP/1.1\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n")
+            assert b"upgrade: websocket\r\n" in list(iter(lines.readline, b"\r\n"))
+            stopping.process.terminate()
+            with pytest.raises(subprocess.TimeoutExpired):
+                stopping.process.wait(1)
+            client.sendall(b"frame\n")
+            assert lines.readline() == b"FRAME\n"
+        assert stopping.process.wait(60) == 0
 
 
 def spellings(path):

@@ -194,6 +194,15 @@ def test_a_stopping_gateway_finishes_its_turns(engine, server, client):
         assert stopping.process.wait(30) == 0
 
 
+def test_a_stopping_gateway_cuts_a_turn_after_its_shutdown_timeout(engine, server):
+    with Gateway(engine.url, server.endpoint, "--shutdown-timeout=1") as stopping:
+        engine.say("a", WAIT, "b")
+        with stopping.client().responses.create(model=MODEL, input="hi", stream=True):
+            stopping.process.terminate()
+            assert stopping.process.wait(60) == 0
+        assert "raise --shutdown-timeout, which is 1s" in stopping.log()
+
+
 def code_of_connection(gateway):
     with socket.socket() as probe:
         return probe.connect_ex((gateway.host, 8100))

@@ -103,6 +103,20 @@ def test_ctrl_c_finishes_the_turn_and_stops_everything_and_a_restart_continues_f
     assert say(client, conversation, "And?").usage.input_tokens_details.cached_tokens >= first.input_tokens
 
 
+def test_an_answer_that_outlasts_the_default_arrives_within_a_longer_shutdown_timeout(serve):
+    client = serve.start("--shutdown-timeout", 600).client()
+    conversation = client.conversations.create().id
+    events = say(client, conversation, "Write.", 1500, stream=True)
+    os.kill(engine := serve.programs()["engine"], signal.SIGSTOP)
+    serve.process.terminate()
+    with pytest.raises(subprocess.TimeoutExpired):
+        serve.process.wait(22)
+    os.kill(engine, signal.SIGCONT)
+    assert (list(events)[-1].response.usage.output_tokens, serve.process.wait(90)) == (1500, 0)
+    serve.start()
+    assert len(client.conversations.items.list(conversation).data) == 2
+
+
 def test_a_killed_command_leaves_no_program_and_a_killed_server_returns(serve):
     # Without vLLM, a GGUF model needs no flag.
     serve.flags.remove("--conversations")

@@ -113,7 +113,7 @@ async fn unchanged(gateway: &Gateway, mut caller: Caller, request: Request) -> R
         return relay(gateway, &caller, reply).await;
     }
     let accepted = (reply.status(), upgrading(headers::for_client(reply.headers(), false)), Body::empty());
-    tokio::spawn(async move {
+    gateway.websockets.spawn(async move {
         if let (Ok(client), Ok(mut engine)) = tokio::join!(hyper::upgrade::on(request), reply.upgrade()) {
             let _ = tokio::io::copy_bidirectional(&mut TokioIo::new(client), &mut engine).await;
         }

@@ -43,6 +43,7 @@ use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use bytes::Bytes;
 use serde_json::{Map, Value};
 use tokio::sync::Semaphore;
+use tokio_util::task::TaskTracker;
 
 use self::context_length::ObservedContexts;
 use self::dialect::Dialect;
@@ -73,6 +74,7 @@ pub struct Gateway {
     database: Option<Database>,
     documents: Documents,
     prefills: Arc<Semaphore>,
+    websockets: TaskTracker,
     limits: Limits,
     cache_ttl: Option<Duration>,
     has_metrics: bool,
@@ -91,7 +93,31 @@ impl Gateway {
         let has_metrics = args.metrics_listen.is_some();
         let dialect = Dialect::start(args, engine.clone(), cache.client().clone());
         let contexts = ObservedContexts::default();
-        Self { engine, dialect, contexts, cache, store, database, documents, prefills, limits, cache_ttl, has_metrics }
+        Self {
+            engine,
+            dialect,
+            contexts,
+            cache,
+            store,
+            database,
+            documents,
+            prefills,
+            websockets: TaskTracker::new(),
+            limits,
+            cache_ttl,
+            has_metrics,
+        }
+    }
+
+    /// The gateway cannot see whether a WebSocket carries an answer, so each open one counts as a running request.
+    pub async fn wait_for_websockets(&self, timeout: Duration) {
+        self.websockets.close();
+        if tokio::time::timeout(timeout, self.websockets.wait()).await.is_err() {
+            tracing::warn!(
+                count = self.websockets.len(),
+                "stopping with open WebSockets, since --shutdown-timeout is over"
+            );
+        }
     }
 
     /// For what only a database can do.

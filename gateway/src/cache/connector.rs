@@ -98,8 +98,8 @@ impl Connector {
         }
     }
 
-    pub async fn close(&self) {
-        self.deletions.close().await;
+    pub async fn close(&self, extra_time: Duration) {
+        self.deletions.close(extra_time).await;
     }
 
     async fn load(&self, id: &str) -> Result<()> {

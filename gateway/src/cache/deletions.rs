@@ -21,7 +21,7 @@ pub const PAUSES: [u64; 6] = [1, 3, 10, 30, 90, 200];
 const MAX_WATCHED: usize = 65_536;
 /// Deletions and searches that run at the same time, and the calls of each.
 const MAX_RUNNING: usize = 8;
-/// Longest wait of a request for its deletion, and of a stopping gateway for all of them.
+/// Longest wait of a request for its deletion, and of a stopping gateway for all of them after `--shutdown-timeout`.
 const MAX_WAIT: Duration = Duration::from_secs(5);
 
 pub struct Deletions {
@@ -71,10 +71,10 @@ impl Deletions {
     }
 
     /// Makes a last search for each watched session.
-    pub async fn close(&self) {
+    pub async fn close(&self, extra_time: Duration) {
         self.stop.cancel();
         self.tasks.close();
-        if tokio::time::timeout(MAX_WAIT, self.tasks.wait()).await.is_err() {
+        if tokio::time::timeout(MAX_WAIT.saturating_add(extra_time), self.tasks.wait()).await.is_err() {
             let count = self.tasks.len();
             let advice = "check `kvkeep session list`";
             tracing::warn!(count, "stopping before the KV cache of all deleted conversations is gone: {advice}");

@@ -95,7 +95,7 @@ impl Cache {
 
     /// Waits for the gateway's own saves, which would create a deleted session again.
     pub async fn settle(&self) {
-        self.slots.settle().await;
+        self.slots.settle(Duration::ZERO).await;
     }
 
     /// Prepares the engine for a request that generates nothing.
@@ -122,10 +122,11 @@ impl Cache {
         self.connector.forget(tenant, session).await;
     }
 
-    /// Waits for the work in the background.
-    pub async fn close(&self) {
-        self.slots.settle().await;
-        self.connector.close().await;
+    /// Waits for the work in the background. Each kind gets what is left of `--shutdown-timeout` on top of its usual time, because a
+    /// request that ends at the last moment must still be saved.
+    pub async fn close(&self, time_left: impl Fn() -> Duration) {
+        self.slots.settle(time_left()).await;
+        self.connector.close(time_left()).await;
     }
 }
 

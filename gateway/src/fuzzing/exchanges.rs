@@ -138,7 +138,7 @@ async fn start_engine(stream: Arc<Mutex<Vec<u8>>>) -> String {
         .route("/ollama/api/chat", post(lines));
     let port = Port::for_monitors("127.0.0.1:0").await.unwrap();
     let url = port.url().unwrap();
-    tokio::spawn(port.serve(routes.fallback(answer), Default::default()));
+    tokio::spawn(port.serve(routes.fallback(answer), Default::default(), Default::default()));
     url
 }
 

@@ -36,8 +36,6 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Largest head of a request.
 const MAX_HEAD_BYTES: usize = 64 << 10;
-/// Time that running requests get when the gateway stops.
-const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Pause after a failed accept, which usually means that no file descriptor is free.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(200);
 /// Connections of monitors.
@@ -95,8 +93,8 @@ impl Port {
         Ok(format!("{}://{}", if self.tls.is_some() { "https" } else { "http" }, self.listener.local_addr()?))
     }
 
-    /// Serves until `stopping` is cancelled, and then lets the running requests finish.
-    pub async fn serve(self, router: Router, stopping: CancellationToken) {
+    /// Serves until `stopping` is cancelled, and then gives the running requests `timeout` to finish.
+    pub async fn serve(self, router: Router, stopping: CancellationToken, timeout: Duration) {
         let Self { listener, tls, max_connections, connections } = self;
         let tasks = TaskTracker::new();
         let open = Arc::<OpenConnections>::default();
@@ -128,8 +126,11 @@ impl Port {
         }
         drop(listener);
         tasks.close();
-        if tokio::time::timeout(STOP_TIMEOUT, tasks.wait()).await.is_err() {
-            tracing::warn!(connections = tasks.len(), "stopping with unfinished requests, whose turns are not stored");
+        if tokio::time::timeout(timeout, tasks.wait()).await.is_err() {
+            tracing::warn!(
+                connections = tasks.len(),
+                "stopping with unfinished requests, whose turns are not stored: raise --shutdown-timeout, which is {timeout:?}"
+            );
             open.0.lock().values().for_each(|state| state.close.cancel());
             tasks.wait().await;
         }

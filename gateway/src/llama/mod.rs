@@ -303,9 +303,10 @@ impl Slots {
     }
 
     /// Waits for the saves of the requests that have ended.
-    pub async fn settle(&self) {
-        if tokio::time::timeout(SETTLE_TIMEOUT, self.shared.saves.enter().wait()).await.is_err() {
-            tracing::warn!("the KV cache of the last requests was not saved within {SETTLE_TIMEOUT:?}");
+    pub async fn settle(&self, extra_time: Duration) {
+        let timeout = SETTLE_TIMEOUT.saturating_add(extra_time);
+        if tokio::time::timeout(timeout, self.shared.saves.enter().wait()).await.is_err() {
+            tracing::warn!("the KV cache of the last requests was not saved within {timeout:.0?}");
         }
     }
 }

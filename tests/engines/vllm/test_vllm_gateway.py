@@ -11,6 +11,7 @@ import psutil
 import pytest
 from behind_gateway import Deployment, eventually, rooms
 from download import download
+from harness import BLOCK
 from inputs import about, handbook, user
 from programs import Gateway
 from raw_http import send
@@ -135,6 +136,7 @@ def test_one_command_runs_all_three_programs_until_ctrl_c(tmp_path):
         tmp_path / "data",
         "--dram=256MiB",
         "--nvme=512MiB",
+        "--shutdown-timeout=600",
     ]
     with Services(tmp_path) as services:
         port = services.engine(model := download(), "--tokenizer", model, "--max-model-len=512", "--persistent", *flags)
@@ -146,12 +148,26 @@ def test_one_command_runs_all_three_programs_until_ctrl_c(tmp_path):
         conversation = client.conversations.create().id
         client.responses.create(conversation=conversation, input=rooms(20), max_output_tokens=4)
         children = psutil.Process(process.pid).children(recursive=True)
+        engine = [child for child in children if "EngineCore" in child.name()]
+        assert engine
+        last = client.conversations.create().id
+        more = {"max_output_tokens": 100, "stream": True, "extra_body": {"ignore_eos": True}}
+        events = client.responses.create(conversation=last, input=rooms(21), **more)
+        engine[0].suspend()
         os.killpg(process.pid, signal.SIGINT)
+        # The answer outlasts the default of --shutdown-timeout.
+        with pytest.raises(subprocess.TimeoutExpired):
+            process.wait(22)
+        engine[0].resume()
+        usage = list(events)[-1].response.usage
+        assert usage.output_tokens == 100
         assert process.wait(180) == 0 and not psutil.wait_procs(children, 30)[1]
     assert not (tmp_path / "data/kvkeepd.sock").exists() and "s3cret" not in log.read_text()
     endpoint = f"local:{tmp_path}/data?dram=256MiB&nvme=512MiB&idle=2"
     kvkeep.Client(endpoint).namespaces(timeout=60)
-    listed = subprocess.check_output(
-        ["kvkeepctl", "--endpoint", endpoint, "--json", "session", "list", "--prefix", conversation]
+    listing = ["kvkeepctl", "--endpoint", endpoint, "--json", "session", "list", "--prefix"]
+    first, second = (
+        json.loads(subprocess.check_output([*listing, each]))["sessions"][0] for each in (conversation, last)
     )
-    assert json.loads(listed)["sessions"][0]["blocks"] > 0
+    assert first["blocks"] > 0
+    assert (second["tokens"], second["blocks"]) == (usage.total_tokens, (usage.total_tokens - 1) // BLOCK)

@@ -7,7 +7,9 @@ import time
 from pathlib import Path
 
 import pytest
-from kvkeep.connectors.checkpoint import Checkpoint
+from conftest import eventually
+from kvkeep import _native
+from kvkeep.connectors.checkpoint import Checkpoint, Watch
 from kvkeep.connectors.identity import Unknown, digest_of
 
 SIZE = 1 << 20
@@ -75,6 +77,13 @@ def tick():
     now = time.time_ns()
     time.sleep(0.02)
     return now
+
+
+def chown(folder):
+    """Gives everything the group that it has, as Kubernetes does for a pod with an fsGroup."""
+    tick()
+    for path in (folder, *folder.rglob("*")):
+        os.chown(path, -1, path.lstat().st_gid, follow_symlinks=False)
 
 
 def download(model, hub):
@@ -181,6 +190,112 @@ def test_files_that_change_while_the_engine_starts_are_unknown(model, tmp_path, 
         link.symlink_to(other)
     with pytest.raises(Unknown, match="while the engine was starting"):
         Checkpoint.find(link, loaded_after_ns=started)
+
+
+@pytest.mark.parametrize("when", ["before the listing", "after the listing", "during the reading"])
+@pytest.mark.parametrize("name", ["model", "current"])
+def test_a_chown_during_the_start_keeps_a_remembered_digest(model, tmp_path, monkeypatch, when, name):
+    (tmp_path / "current").symlink_to(model)
+    path = tmp_path / name
+    first = digest(path)
+    started = tick()
+    if when == "before the listing":
+        chown(tmp_path)
+        # Another engine, which has started later, reads the files first.
+        assert digest(path) == first
+    found = Checkpoint.find(path, loaded_after_ns=started)
+    if when == "after the listing":
+        chown(tmp_path)
+    elif when == "during the reading":
+        read = _native._sha256
+        interrupted = set()
+
+        def chown_and_read(file, *more):
+            if file not in interrupted:
+                interrupted.add(file)
+                os.chown(file, -1, file.stat().st_gid)
+            return read(file, *more)
+
+        monkeypatch.setattr(_native, "_sha256", chown_and_read)
+    assert found.digest() == first
+
+
+def test_a_download_needs_no_remembered_digest_after_a_chown(model, tmp_path):
+    snapshot = download(model, tmp_path / "hub")
+    started = tick()
+    chown(tmp_path / "hub")
+    assert digest(snapshot, loaded_after_ns=started) == digest(model)
+
+
+@pytest.mark.parametrize("is_read_later", [False, True])
+def test_a_chown_is_a_miss_without_a_digest_from_before_the_start(model, is_read_later):
+    started = tick()
+    chown(model)
+    if is_read_later:
+        digest(model)
+    with pytest.raises(Unknown, match="while the engine was starting"):
+        digest(model, loaded_after_ns=started)
+
+
+@pytest.mark.parametrize("is_read_later", [False, True])
+@pytest.mark.parametrize("is_listed_before", [False, True])
+def test_a_write_that_looks_like_a_chown_is_a_miss(model, is_listed_before, is_read_later):
+    digest(model)
+    started = tick()
+    found = Checkpoint.find(model, loaded_after_ns=started)
+    change_byte(model / "model-2.safetensors", 5)
+    if is_read_later:
+        digest(model)
+    with pytest.raises(Unknown, match="model-2.safetensors changed"):
+        (found if is_listed_before else Checkpoint.find(model, loaded_after_ns=started)).digest()
+
+
+@pytest.mark.parametrize("name", ["model/model-2.safetensors", "model", "current"])
+def test_weights_that_are_moved_back_during_the_start_are_a_miss_despite_their_digest(model, tmp_path, name):
+    link = tmp_path / "current"
+    link.symlink_to(model)
+    digest(link)
+    (tmp_path / name).rename(tmp_path / "away")
+    started = tick()
+    (tmp_path / "away").rename(tmp_path / name)
+    with pytest.raises(Unknown, match="while the engine was starting"):
+        digest(link, loaded_after_ns=started)
+
+
+@pytest.mark.parametrize("is_download", [False, True])
+def test_a_link_that_moves_is_a_miss_even_if_its_folder_gets_its_time_back(model, tmp_path, is_download):
+    other = shutil.copytree(model, tmp_path / "other")
+    change_byte(other / "model-2.safetensors", 5)
+    other = download(other, tmp_path / "hub") if is_download else other
+    link = tmp_path / "current"
+    link.symlink_to(model)
+    assert digest(link) != digest(other)
+    started = tick()
+    link.unlink()
+    link.symlink_to(other)
+    os.utime(tmp_path, (0, 0))
+    with pytest.raises(Unknown, match="while the engine was starting"):
+        digest(link, loaded_after_ns=started)
+
+
+@pytest.mark.parametrize("how", ["chown", "written", "moved back"])
+def test_watched_files_are_in_doubt_until_they_were_read_again(model, how):
+    path = model / "model-2.safetensors"
+    loaded = Checkpoint.find(model)
+    loaded.digest()
+    watch = Watch(loaded)
+    assert watch.is_same(Checkpoint.find(model))
+    if how == "chown":
+        chown(model)
+    elif how == "written":
+        change_byte(path, 5)
+    else:
+        tick()
+        path.rename(model / "away").rename(path)
+    now = Checkpoint.find(model)
+    assert not watch.is_same(now)
+    eventually(lambda: watch.is_same(now) is not None)
+    assert watch.is_same(now) == (how == "chown")
 
 
 @pytest.mark.parametrize("name", ["", "nobody/nothing", "empty"])

@@ -177,6 +177,15 @@ def test_weights_that_change_under_a_running_engine_end_its_cache(plain, tmp_pat
         assert stack.namespaces() == {"plain": 0}
 
 
+def test_a_chown_under_a_running_engine_only_pauses_its_cache(plain):
+    with Stack(plain) as stack:
+        stack.wait_for_log(CONNECTED)
+        os.chown(plain, -1, plain.stat().st_gid)
+        ask(stack.gateway, QUESTION)
+        stack.wait_for_log("the cache pauses until the file was read again")
+        eventually(lambda: ask(stack.gateway, QUESTION) and stack.namespaces()["plain"] > 0)
+
+
 def test_dropped_blocks_are_stored_again_in_the_same_namespace(plain):
     with Stack(plain) as stack:
         first = ask(stack.gateway, QUESTION)

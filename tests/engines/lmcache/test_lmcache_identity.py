@@ -1,6 +1,7 @@
 """What the adapter for LMCache shares with whom, beyond the table of changes (changes/with_lmcache.py)."""
 
 import logging
+import os
 
 import pytest
 import quick_engine
@@ -149,6 +150,20 @@ def test_replaced_files_end_the_sharing_until_a_restart(made, tmp_path, warnings
     own = object_keys(1)
     stored(restarted, own, [memory(3)])
     assert lookup(restarted, keys + later + own) == [False, False, True]
+
+
+def test_a_chown_of_the_files_only_pauses_the_sharing(made, tmp_path, warnings):  # noqa: F811
+    model = variants.copy_of_small(tmp_path / "model")
+    options = {"weights_id": None, "model_path": str(model), "namespace": "chown"}
+    running = made(**options)
+    keys = object_keys(1)
+    stored(running, keys, [memory(1)])
+    eventually(made(**options), keys)
+    for path in model.iterdir():
+        os.chown(path, -1, path.stat().st_gid)
+    wait_until(lambda: lookup(running, keys) == [False], 30, "the change is noticed")
+    wait_until(lambda: lookup(running, keys) == [True], 30, "the files were read again")
+    assert "have changed" not in warnings.text
 
 
 @pytest.mark.parametrize(("tolerance", "mismatches"), [(None, 1), (5.0, 0)])

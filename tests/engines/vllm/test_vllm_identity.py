@@ -2,6 +2,7 @@
 
 import functools
 import os
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -297,6 +298,55 @@ def test_an_adapter_is_shared_only_while_the_workers_are_known_to_have_its_files
         assert engines.saved(engine, adapter=adapter)[0] == 0
         assert is_cached(1)
         assert count(engine, "errors") == 0
+
+
+def chown(folder):
+    for path in (folder, *folder.iterdir()):
+        os.chown(path, -1, path.stat().st_gid)
+
+
+def after_the_load(change, instance_suffix=""):
+    """Makes the engine call `change` as soon as it has its weights."""
+    from vllm.v1.worker.cpu_worker import CPUWorker
+
+    load = CPUWorker.load_model
+
+    def load_and_change(worker, *arguments, **more):
+        load(worker, *arguments, **more)
+        worker.vllm_config.instance_id += instance_suffix
+        change()
+
+    CPUWorker.load_model = load_and_change
+
+
+def test_a_chown_keeps_the_cache_of_a_starting_engine_and_of_its_adapter(engines):
+    model = shutil.copytree(MODELS / "small", engines.folder / "models/small")
+    path = variants.write_adapter(engines.folder / "adapter", 1)
+    adapter = ("a", 1, str(path))
+    with engines.start(model=str(model), **LORA) as engine:
+        answer = engines.saved(engine)[1]
+        engines.saved(engine, adapter=adapter)
+    before = functools.partial(after_the_load, functools.partial(chown, model))
+    with engines.start(model=str(model), before=before, **LORA) as engine:
+        assert engine.call(ask) == (STORED, answer)
+        engine.call(load_adapter, *adapter)
+        assert engine.call(ask, adapter=adapter)[0] == STORED
+        chown(path)
+
+        def is_cached():
+            engine.call(empty_own_cache)
+            return engine.call(ask, adapter=adapter)[0] == STORED
+
+        wait_until(is_cached, 60, "the adapter's files were read again")
+
+
+def test_weights_that_change_during_the_start_are_noticed_with_the_instance_id_of_ray(engines):
+    model = shutil.copytree(MODELS / "small", engines.folder / "models/small")
+    before = functools.partial(after_the_load, next(model.glob("*.safetensors")).touch, "_dp1")
+    with engines.start(model=str(model), before=before) as engine:
+        engines.saved(engine)
+    assert "changed while the engine was starting" in engine.log.read_text()
+    assert engines.server.status()["blocks"] == 0
 
 
 @both_ways

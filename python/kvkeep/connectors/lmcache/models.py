@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from .. import weights
-from ..checkpoint import SETTINGS, Checkpoint
+from ..checkpoint import SETTINGS, Checkpoint, Watch
 from ..identity import Identity, Named, Unknown, Weights, digest_of
 
 log = logging.getLogger("lmcache.kvkeep")
@@ -26,6 +26,8 @@ class _Model:
     weights: Weights | None
     """None: they are unknown."""
     checked: float
+    watch: Watch | None = None
+    is_in_doubt: bool = False
 
 
 class Models:
@@ -44,12 +46,13 @@ class Models:
             now = time.monotonic()
             known = self._models.get(model)
             if known is None:
-                known = self._models[model] = _Model(self._first(model), now)
-            elif isinstance(known.weights, Checkpoint) and now - known.checked >= _CHECK_EVERY:
+                found = self._first(model)
+                watch = Watch(found) if isinstance(found, Checkpoint) else None
+                known = self._models[model] = _Model(found, now, watch)
+            elif known.watch is not None and now - known.checked >= _CHECK_EVERY:
                 known.checked = now
-                if self._were_replaced(model, known.weights):
-                    known.weights = None
-            return None if known.weights is None else Identity(_UNSEEN, (known.weights,))
+                self._look_again(model, known, known.watch)
+            return None if known.weights is None or known.is_in_doubt else Identity(_UNSEEN, (known.weights,))
 
     def name_of(self, model: str) -> str | None:
         """Returns the user's name for the weights."""
@@ -84,20 +87,22 @@ class Models:
         )
         return found
 
-    def _were_replaced(self, model: str, before: Checkpoint) -> bool:
+    def _look_again(self, model: str, known: _Model, watch: Watch) -> None:
         try:
-            if self._files(model) == before:
-                return False
+            is_same = watch.is_same(self._files(model))
         except Unknown:
             # An engine does not need its files after its start, and none can start without them.
-            return False
+            return
+        known.is_in_doubt = is_same is None
+        if is_same is not False:
+            return
+        known.weights = known.watch = None
         log.warning(
             "kvkeep: the files of %s have changed, and the adapter cannot tell which engines use the new ones. Its "
             "objects are not shared until LMCache's server is restarted. This is not needed if vLLM runs with %s",
             model,
             CONNECTOR,
         )
-        return True
 
     def _files(self, model: str) -> Checkpoint:
         return Checkpoint.find(self._model_path or model, settings=("config.json", *SETTINGS))

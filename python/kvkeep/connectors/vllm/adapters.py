@@ -15,7 +15,7 @@ import kvkeep
 
 from .. import weights
 from ..binding import Binding
-from ..checkpoint import Checkpoint
+from ..checkpoint import Checkpoint, Watch
 from ..identity import Unknown, digest_of
 
 log = logging.getLogger("vllm.kvkeep")
@@ -42,6 +42,13 @@ class Adapter:
     """Its digest is still being computed."""
     is_valid: bool = True
     """The workers are known to compute with these files."""
+    watch: Watch | None = None
+
+    def has_its_files(self) -> bool | None:
+        """None: their metadata has changed, and they are being read again."""
+        if (now := _files(self.path)) is None:
+            return True
+        return self.watch is not None and self.watch.is_same(now)
 
 
 class Adapters:
@@ -79,14 +86,15 @@ class Adapters:
         adapter = self._loaded.get(number)
         if adapter is not None:
             is_same = (adapter.name, adapter.path) == (name, path)
-            if is_same and adapter.is_valid and _files(path) in (None, adapter.files):
+            if is_same and adapter.is_valid and adapter.has_its_files() is not False:
                 return adapter
             if not request.load_inplace:
                 why = "its files have changed" if is_same else "its number stands for two adapters"
                 self._refuse(adapter, f"{why}. Unload it and load it again")
                 return adapter if is_same else Adapter(name, path, None, is_pending=False, is_valid=False)
             adapter.is_valid = False
-        adapter = Adapter(name, path, _files(path))
+        files = _files(path)
+        adapter = Adapter(name, path, files, watch=None if files is None else Watch(files))
         if adapter.files is None and name not in self._named:
             # It is not remembered, because the workers may be about to download it.
             adapter.is_pending = adapter.is_valid = False
@@ -112,9 +120,10 @@ class Adapters:
     def suffix(self, adapter: Adapter) -> bytes | None:
         """Returns the suffix for a load or a save that starts now. None: the adapter's blocks must not be shared."""
         # The workers can read the files again at any time.
-        if adapter.is_valid and _files(adapter.path) not in (None, adapter.files):
+        has_its_files = adapter.is_valid and adapter.has_its_files()
+        if adapter.is_valid and has_its_files is False:
             self._refuse(adapter, "its files have changed. Unload it and load it again")
-        return adapter.suffix if adapter.is_valid and self._enter_own_cache(adapter) else None
+        return adapter.suffix if has_its_files and self._enter_own_cache(adapter) else None
 
     def is_worth_waiting(self, adapter: Adapter) -> bool:
         """Returns whether only the digest of the adapter is missing, and not the namespace."""

@@ -76,12 +76,13 @@ def _checkpoint(vllm_config: Any, model: Any) -> Checkpoint:
     if os.environ.get("VLLM_USE_MODELSCOPE", "").lower() in ("1", "true") and not os.path.exists(model.model):
         raise Unknown("they come from ModelScope")
     settings = SETTINGS + (_PROCESSORS if model.multimodal_config is not None else ())
+    # vLLM names an instance by the time at which it completed its configuration. With Ray, `_dp` and a rank follow.
+    configured_ns = vllm_config.instance_id.partition("_")[0]
     return Checkpoint.find(
         model.model_weights or model.model,
         model.revision,
         cache_dir=load.download_dir,
         formats=_FORMATS[load.load_format],
         settings=settings + (("*.py",) if model.trust_remote_code else ()),
-        # vLLM names an instance by the time at which it completed its configuration.
-        loaded_after_ns=int(vllm_config.instance_id) if vllm_config.instance_id.isdigit() else None,
+        loaded_after_ns=int(configured_ns) if configured_ns.isdigit() else None,
     )

@@ -122,8 +122,11 @@ def of_kvkeep(places, fault, is_leader):
     faulty = 0 if is_leader else 2
     nodes = Nodes(hosts, *places)
     if fault == "full disk":
-        shell(f"mkdir {faulty}; mount -t tmpfs -o size=256M,mode=700 disk {faulty}", cwd=nodes.folder)
+        shell(f"mkdir {faulty}; mount -t tmpfs -o size=1G,mode=700 disk {faulty}", cwd=nodes.folder)
     nodes.start_all(dram_mib=256, nvme_mib=1024)
+    if fault == "full disk":
+        # A new node refuses a tier that exceeds its disk.
+        shell(f"mount -o remount,size=256M {faulty}", cwd=nodes.folder)
     assert [node["name"] for node in nodes.status(1)["nodes"] if node["session_log"] == "leader"] == ["host-0"]
 
     def arguments(host):

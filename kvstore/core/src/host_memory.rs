@@ -2,6 +2,18 @@
 
 use std::path::{Path, PathBuf};
 
+/// Smallest DRAM tier.
+pub const MIN_DRAM_BYTES: u64 = 64 << 20;
+/// What a DRAM tier of the default size leaves free in `/dev/shm`. vLLM's workers do not start with less than 240 MiB.
+pub const ENGINE_SHARED_BYTES: u64 = 320 << 20;
+
+/// Returns the default size of the DRAM tier in whole MiB. `shared` is the space on the tmpfs that the tier shares with engines,
+/// unless that has no limit.
+pub fn default_dram_bytes(available: u64, shared: Option<u64>) -> u64 {
+    let of_shared = shared.map_or(u64::MAX, |room| (room / 2).min(room.saturating_sub(ENGINE_SHARED_BYTES)));
+    ((available / 4).min(of_shared) >> 20 << 20).max(MIN_DRAM_BYTES)
+}
+
 /// The memory of this host, as this process sees it. All sizes are in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HostMemory {

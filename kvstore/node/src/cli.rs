@@ -29,12 +29,11 @@ use crate::cluster::Cluster;
 use crate::config::Config;
 use crate::config::cluster_secret::ClusterSecret;
 use crate::config::data_folder;
-use crate::config::machine;
+use crate::config::sizes::AcceptedSizes;
 use crate::net::scrape;
 use crate::net::scrape::ScrapeAccess;
 use crate::node::Node;
 use crate::server;
-use crate::size::ByteSize;
 use crate::startup::detach;
 use crate::startup::recover;
 use crate::startup::signals::handle_signals;
@@ -146,25 +145,6 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// Returns the sizes in `config` that this machine does not have. The node starts all the same, and uses what there is.
-fn shortages(config: &Config) -> kvkeep_core::Result<Vec<String>> {
-    let mut found = Vec::new();
-    found.extend(machine::memory_shortage(config.dram.bytes));
-    if !config.nvme.off {
-        let (free, ours) = config.nvme_space()?;
-        let room = free + ours;
-        if config.nvme.bytes.0 > room {
-            found.push(format!(
-                "nvme.bytes is {}, but the disk has only {} beyond nvme.keep_free_bytes ({})",
-                config.nvme.bytes,
-                ByteSize(room).rounded(),
-                config.nvme.keep_free_bytes
-            ));
-        }
-    }
-    Ok(found)
-}
-
 fn look(flags: Flags, what: ConfigCommand) -> anyhow::Result<()> {
     match what {
         ConfigCommand::Sample => print!("{}", include_str!("../../../docs/kvkeep.toml")),
@@ -175,7 +155,7 @@ fn look(flags: Flags, what: ConfigCommand) -> anyhow::Result<()> {
         ConfigCommand::Show => print!("{}", flags.config()?.to_toml()),
         ConfigCommand::Check => {
             let config = flags.config()?;
-            let shortages = shortages(&config)?;
+            let shortages = config.shortages()?;
             anyhow::ensure!(
                 shortages.is_empty(),
                 "this machine is too small for the configuration: {}",
@@ -226,10 +206,9 @@ fn is_unknown(name: &str, known: &[&str]) -> bool {
 }
 
 fn start(flags: Flags) -> anyhow::Result<()> {
+    let is_embedded = flags.detached;
     let (mut config, origins) = flags.settings()?;
-    if config.dram.bytes.0 == 0 {
-        config.dram.bytes = config.dram_for_stored_parts(machine::memory()?.available);
-    }
+    let sizes = config.fit(is_embedded).map_err(|e| origins.locate(e))?;
     let config = config.resolve().map_err(|e| origins.locate(e))?;
     allow_open_files();
     if let Some(listen) = config.listen.grpc.address()
@@ -242,7 +221,7 @@ fn start(flags: Flags) -> anyhow::Result<()> {
     let mut folder_lock = None;
     let runtime =
         tokio::runtime::Builder::new_multi_thread().enable_all().build().context("cannot start the runtime")?;
-    runtime.block_on(serve(config, &mut folder_lock))
+    runtime.block_on(serve(config, sizes, &mut folder_lock))
 }
 
 /// Raises the soft limit of open files to the hard limit: the default is often lower than `listen.max_connections`.
@@ -253,7 +232,7 @@ fn allow_open_files() {
     }
 }
 
-async fn serve(config: Config, folder_lock: &mut Option<Arc<File>>) -> anyhow::Result<()> {
+async fn serve(config: Config, sizes: AcceptedSizes, folder_lock: &mut Option<Arc<File>>) -> anyhow::Result<()> {
     let stop = CancellationToken::new();
     let reload_now = Arc::default();
     handle_signals(stop.clone(), Arc::clone(&reload_now))?;
@@ -276,7 +255,7 @@ async fn serve(config: Config, folder_lock: &mut Option<Arc<File>>) -> anyhow::R
         encryption = config.encryption != Default::default(),
         "starting"
     );
-    shortages(&config)?.iter().for_each(|shortage| tracing::warn!("{shortage}"));
+    config.shortages()?.iter().for_each(|shortage| tracing::warn!("{shortage}"));
     let instances = Instances::new(config.listen.max_connections, config.instance_grace());
     let cluster = Cluster::new(&config, stop.clone())?;
     let certificate = certificate_of(&config)?;
@@ -307,6 +286,7 @@ async fn serve(config: Config, folder_lock: &mut Option<Arc<File>>) -> anyhow::R
     let (node, background) =
         tokio::task::spawn_blocking(move || Node::open_member(config, instances, cluster)).await??;
     *folder_lock = Some(Arc::clone(&node.lock));
+    sizes.save(&node.config.data_dir);
     node.start(background);
     let bound = match starting.open(Arc::clone(&node)).await {
         Ok(bound) => bound,

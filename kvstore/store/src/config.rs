@@ -61,10 +61,13 @@ impl StoreLimits {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct DramSection {
-    /// Memory for blocks, 64MiB to 16TiB. When it is full, blocks are evicted. 0: 25 % of the available memory, or of what
-    /// the limits of the cgroup and its ancestors leave if that is less. Page cache counts as available. The start
-    /// raises this default to 8 times the largest durable part.
+    /// Memory for blocks, 64MiB to 16TiB. When it is full, blocks are evicted. 0: 25 % of the memory that is available within
+    /// the limits of the cgroup, but at most half of what is free in `dir`, where it leaves at least 320MiB to engines. Page cache and
+    /// the tier's own files count as free. The start raises this default to 8 times the largest durable part.
     pub bytes: ByteSize,
+    /// Space in `dir` into which the tier does not grow. This is no setting: it comes with the default of `bytes`.
+    #[serde(skip)]
+    pub keep_free_bytes: ByteSize,
     /// Folder on tmpfs or hugetlbfs for the memory of the DRAM tier. Blocks in it survive a restart of the server, but not
     /// of the machine.
     pub dir: PathBuf,
@@ -117,7 +120,8 @@ pub struct NvmeSection {
     /// `keep_free_bytes`, at most 64GiB, but never less than the tier has already. With a lower size than before, the start
     /// gives disk space back, or is refused if the durable blocks do not fit.
     pub bytes: ByteSize,
-    /// Disk space to leave free on each file system. At the limit, the NVMe tier does not grow further.
+    /// Disk space to leave free on each file system. At the limit, the NVMe tier does not grow further. The default is lowered to
+    /// 1/4 of a smaller file system.
     pub keep_free_bytes: ByteSize,
     /// Size of one segment file, at least 16MiB and at most about 1/4 of a drive's share of `bytes`. Blocks are stored in these files. It is raised if
     /// the tier would need more than 65,535 of them.
@@ -168,6 +172,7 @@ impl Default for DramSection {
     fn default() -> Self {
         Self {
             bytes: ByteSize(0),
+            keep_free_bytes: ByteSize(0),
             dir: PathBuf::from("/dev/shm"),
             huge_pages: true,
             ready_bytes: None,

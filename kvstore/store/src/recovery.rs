@@ -302,15 +302,13 @@ impl<'a> Recovery<'a> {
 
     fn open_arena(&mut self, directory: &mut Directory) -> Result<Arena> {
         let (config, views) = (self.config, &self.catalogue.views);
-        let absolute = fs::canonicalize(&config.data_dir).unwrap_or_else(|_| config.data_dir.clone());
-        // There is one folder per data folder and user, so two nodes on one host never share one.
-        let name = format!("{}{:08x}", arena_prefix(), crc32fast::hash(absolute.as_os_str().as_encoded_bytes()));
-        let dir = config.dram.dir.join(name);
-        link_arena(&absolute, &dir);
+        let dir = arena_folder(&config.dram.dir, &config.data_dir);
+        link_arena(&config.data_dir, &dir);
         let arena_config = ArenaConfig {
             reserves: MemoryReserves { l3_reads: config.dram.nvme_read_reserve_bytes.0, ..MemoryReserves::default() },
             huge_pages: config.dram.huge_pages,
             ready_bytes: config.dram.ready_bytes.map_or(0, |ready| ready.0),
+            keep_free_bytes: config.dram.keep_free_bytes.0,
             // Without NVMe, these files are the only copies.
             expendable: !config.nvme.off,
             is_exposed: config.has_rdma,
@@ -412,6 +410,12 @@ impl KnownDevice {
 /// Prefix of the names of all arenas of this user.
 pub fn arena_prefix() -> String {
     format!("kvkeep-{}-", rustix::process::getuid().as_raw())
+}
+
+/// Returns the folder of the arena. There is one per data folder and user, so two nodes on one host never share one.
+pub fn arena_folder(dram_dir: &Path, data_dir: &Path) -> PathBuf {
+    let absolute = fs::canonicalize(data_dir).unwrap_or_else(|_| data_dir.to_owned());
+    dram_dir.join(format!("{}{:08x}", arena_prefix(), crc32fast::hash(absolute.as_os_str().as_encoded_bytes())))
 }
 
 /// Creates the link `dram` in the data folder, so that operators find the memory of a server that was killed.

@@ -7,7 +7,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
 use indicatif::BinaryBytes;
-use kvkeep_core::host_memory::HostMemory;
+use kvkeep_core::host_memory::{HostMemory, default_dram_bytes};
 use rustix::fs::OFlags;
 use rustix::process::{Resource, getrlimit};
 use serde::Serialize;
@@ -55,12 +55,13 @@ impl Check {
 /// Runs all checks of this machine.
 pub fn machine(data_dir: &Path, dram_dir: &Path) -> Vec<Check> {
     let memory = HostMemory::from_files(|path| fs::read_to_string(path).ok()).map_or(0, |memory| memory.available);
-    let arena = memory / 4;
+    let shared = space(dram_dir).ok().and_then(|(is_memory, size, free)| (is_memory && size > 0).then_some(free));
+    let arena = default_dram_bytes(memory, shared);
     vec![
-        judge_memory(memory),
+        judge_memory(memory, arena),
         io_uring(),
         judge_memlock(getrlimit(Resource::Memlock).current, may_lock(), arena),
-        arena_space(dram_dir, arena),
+        arena_space(dram_dir, memory / 4),
         huge_pages(),
         disk(data_dir),
         direct(data_dir),
@@ -68,9 +69,8 @@ pub fn machine(data_dir: &Path, dram_dir: &Path) -> Vec<Check> {
     ]
 }
 
-fn judge_memory(available: u64) -> Check {
-    let arena = available / 4;
-    let level = if arena < MIN_ARENA_BYTES { Severity::Bad } else { Severity::Ok };
+fn judge_memory(available: u64, arena: u64) -> Check {
+    let level = if available / 4 < MIN_ARENA_BYTES { Severity::Bad } else { Severity::Ok };
     let (available, arena) = (BinaryBytes(available), BinaryBytes(arena));
     let found = format!("{available} available, of which the server uses {arena} by default");
     let advice = "free memory, or raise the limit of the cgroup: the DRAM tier needs at least 64 MiB";
@@ -159,10 +159,11 @@ fn judge_arena_space(dir: &str, memory: bool, size: u64, free: u64, arena: u64) 
         n if n < arena => Severity::Warn,
         _ => Severity::Ok,
     };
-    let (free, size, wanted) = (BinaryBytes(free), BinaryBytes(size), BinaryBytes(arena));
+    let wanted = BinaryBytes(default_dram_bytes(4 * arena, Some(free)));
+    let (free, size) = (BinaryBytes(free), BinaryBytes(size));
     let advice = format!(
-        "run `mount -o remount,size={} {dir}` (container: --shm-size), or start the server with a smaller --dram-bytes",
-        arena.next_multiple_of(MIN_ARENA_BYTES)
+        "run `mount -o remount,size={} {dir}` (container: --shm-size) for a cache of a quarter of the memory",
+        (2 * arena).next_multiple_of(MIN_ARENA_BYTES)
     );
     Check::new(NAME, level, format!("{dir}: {free} of {size} free; the server uses {wanted} by default"), advice)
 }

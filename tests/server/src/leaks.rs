@@ -66,8 +66,19 @@ pub fn tier(stats: &v1::StatsReply, tier: Tier) -> &v1::TierStats {
 /// # Panics
 /// If there are others.
 pub fn no_stray_files(node: &Node) {
-    const KNOWN: [&str; 10] =
-        ["lock", "clock", "dram", "raft", "nvme", "nvme-device", "warm-set", "policy", "compute-times", "kvkeepd.sock"];
+    const KNOWN: [&str; 11] = [
+        "lock",
+        "clock",
+        "dram",
+        "raft",
+        "nvme",
+        "nvme-device",
+        "warm-set",
+        "policy",
+        "compute-times",
+        "sizes",
+        "kvkeepd.sock",
+    ];
     for name in names(&node.data_dir()) {
         assert!(KNOWN.contains(&name.as_str()), "a stray file in the data folder: {name}");
     }

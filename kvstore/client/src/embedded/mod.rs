@@ -56,7 +56,7 @@ const RESTART_PAUSE: Duration = Duration::from_secs(5);
 ///
 /// | parameter | meaning | where it is left out |
 /// |---|---|---|
-/// | `dram` | memory for blocks | what `kvkeepd` chooses: a quarter of what is available |
+/// | `dram` | memory for blocks | what `kvkeepd` chooses: a quarter of what is available, at most half of `/dev/shm` |
 /// | `ready` | how much of `dram` is allocated in advance | the default of `dram.ready_bytes` |
 /// | `nvme` | disk for blocks; `off`: none | what `kvkeepd` chooses: half of what is free, at most 64 GiB |
 /// | `idle` | time without a connection after which the server ends, in seconds or as in `5min`; 0: never | 30 |

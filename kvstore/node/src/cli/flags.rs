@@ -29,7 +29,7 @@ pub(super) struct Flags {
     /// Folder for everything that must survive a restart of the machine [default: ./kvkeep-data].
     #[arg(long, env = "KVKEEP_DATA_DIR", global = true, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// Memory for blocks, such as 16GiB [default: 25 % of the available memory].
+    /// Memory for blocks, such as 16GiB [default: 25 % of the available memory, at most half of what is free in --dram-dir].
     #[arg(long, env = "KVKEEP_DRAM_BYTES", global = true)]
     #[arg(value_name = "SIZE", value_parser = FlagValue(ByteSize::from_str))]
     dram_bytes: Option<ByteSize>,
@@ -253,6 +253,9 @@ impl Flags {
         c.listen.insecure_off_loopback |= self.insecure_off_loopback;
         c.listen.plain_blocks |= self.plain_blocks;
         origins.forget_changed(&of_file, &c);
+        if self.keep_free_bytes.is_none() && !origins.sets("nvme.keep_free_bytes") {
+            c.fit_keep_free();
+        }
         warnings(&c).into_iter().for_each(|warning| tracing::warn!("{}", origins.locate(warning)));
         Ok((c, origins))
     }

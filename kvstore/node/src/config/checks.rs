@@ -10,7 +10,7 @@ use super::{Config, MIN_NVME_BYTES};
 /// Maximum length of the name of a zone or host, which each heartbeat has.
 const MAX_LOCATION_BYTES: usize = 255;
 /// Smallest DRAM tier: one arena file with its tables, and space to evict in advance.
-const MIN_ARENA_BYTES: u64 = 64 << 20;
+const MIN_ARENA_BYTES: u64 = kvkeep_core::host_memory::MIN_DRAM_BYTES;
 /// Largest DRAM tier.
 const MAX_ARENA_BYTES: u64 = 16 << 40;
 /// Smallest `listen.exit_when_idle_ms`: a client that has just started the server needs time to connect.
@@ -64,10 +64,8 @@ impl Config {
         );
         require!(
             nvme.off || nvme.bytes.0 >= MIN_NVME_BYTES,
-            "nvme.bytes must be at least 64MiB: write it with a unit, as in 500GiB. If it is not set, free disk space, lower \
-             nvme.keep_free_bytes, or set nvme.off = true",
-            nvme.bytes,
-            nvme.keep_free_bytes
+            "nvme.bytes must be at least 64MiB: write it with a unit, as in 500GiB, or set nvme.off = true",
+            nvme.bytes
         );
         require!(
             nvme.dirs.len() <= MAX_DRIVES && nvme.dirs.iter().all(|dir| !dir.as_os_str().is_empty()),

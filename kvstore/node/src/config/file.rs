@@ -32,6 +32,11 @@ impl Origins {
         self.lines.retain(|name, _| before.get(name) == after.get(name));
     }
 
+    /// Whether the file decides this setting.
+    pub(crate) fn sets(&self, name: &str) -> bool {
+        self.lines.contains_key(name)
+    }
+
     /// Adds the file and the line of the first setting that an error names and the file sets.
     pub(crate) fn locate(&self, error: Error) -> Error {
         let fields = error.context().iter().flat_map(|(name, value)| [*name, value.as_str()]);

@@ -1,11 +1,13 @@
 //! Processors, memory and free disk space of this machine.
 
 use std::fs;
-use std::path::Path;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
 use kvkeep_core::host_memory::HostMemory;
 use kvkeep_core::{Error, ErrorKind, Result};
+use kvkeep_memory::mapping::TMPFS_MAGIC;
 
 use crate::size::ByteSize;
 
@@ -27,7 +29,7 @@ pub fn memory() -> Result<HostMemory> {
     })
 }
 
-/// Returns a warning if the DRAM tier is larger than the memory of this machine or container. The node starts all the same.
+/// Returns a warning if the DRAM tier is larger than the memory of this machine or container.
 pub fn memory_shortage(wanted: ByteSize) -> Option<String> {
     shortage(wanted, memory().ok()?)
 }
@@ -44,26 +46,58 @@ fn shortage(wanted: ByteSize, memory: HostMemory) -> Option<String> {
     })
 }
 
-/// Returns the free space of the file system of `path`. If `path` does not exist, its nearest existing parent counts.
-pub fn disk_free(path: &Path) -> Result<ByteSize> {
-    let absolute = std::path::absolute(path).unwrap_or_else(|_| path.to_path_buf());
-    let there = absolute.ancestors().find(|p| p.exists()).unwrap_or(Path::new("/"));
-    match rustix::fs::statvfs(there) {
-        Ok(v) => Ok(ByteSize(v.f_bavail * v.f_frsize)),
-        Err(e) => Err(Error::new(ErrorKind::Config, "cannot read the free disk space")
-            .with("path", path.display())
-            .with("cause", e)),
-    }
+/// What holds the files of a file system.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Medium {
+    /// Memory that counts towards the limit of a cgroup.
+    Tmpfs,
+    /// A disk, or reserved huge pages.
+    Other,
 }
 
-/// Returns the free space of each file system that has one of these paths.
-pub fn free_on_file_systems(paths: &[std::path::PathBuf]) -> Result<Vec<u64>> {
-    let mut free = std::collections::BTreeMap::new();
+/// A file system. Sizes are in bytes.
+pub struct FileSystem {
+    pub medium: Medium,
+    /// `None`: it reports no limit.
+    pub size: Option<u64>,
+    pub free: u64,
+}
+
+/// Returns the file system of `path`. If `path` does not exist, its nearest existing parent counts.
+pub fn file_system(path: &Path) -> Result<FileSystem> {
+    let absolute = std::path::absolute(path).unwrap_or_else(|_| path.to_path_buf());
+    let there = absolute.ancestors().find(|p| p.exists()).unwrap_or(Path::new("/"));
+    let unreadable = |e| {
+        Error::new(ErrorKind::Config, "cannot read the free disk space").with("path", path.display()).with("cause", e)
+    };
+    let space = rustix::fs::statvfs(there).map_err(unreadable)?;
+    let is_tmpfs = rustix::fs::statfs(there).map_err(unreadable)?.f_type == TMPFS_MAGIC;
+    Ok(FileSystem {
+        medium: if is_tmpfs { Medium::Tmpfs } else { Medium::Other },
+        size: (space.f_blocks != 0).then(|| space.f_blocks * space.f_frsize),
+        free: space.f_bavail * space.f_frsize,
+    })
+}
+
+/// Returns the free space of the file system of `path`.
+pub fn disk_free(path: &Path) -> Result<ByteSize> {
+    Ok(ByteSize(file_system(path)?.free))
+}
+
+/// Returns each file system that has one of these paths.
+pub fn file_systems(paths: &[PathBuf]) -> Result<Vec<FileSystem>> {
+    let mut found = std::collections::BTreeMap::new();
     for path in paths {
         let device = path.ancestors().find_map(|path| rustix::fs::stat(path).ok()).map(|stat| stat.st_dev);
-        free.insert(device, disk_free(path)?.0);
+        found.insert(device, file_system(path)?);
     }
-    Ok(free.into_values().collect())
+    Ok(found.into_values().collect())
+}
+
+/// Returns the space that the files in a folder occupy, 0 if it does not exist.
+pub fn allocated_bytes(path: &Path) -> u64 {
+    let entries = fs::read_dir(path).into_iter().flatten().flatten();
+    entries.filter_map(|entry| entry.metadata().ok()).map(|facts| facts.blocks() * 512).sum()
 }
 
 /// Returns the total size of the files in a folder, 0 if it does not exist.

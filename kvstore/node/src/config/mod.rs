@@ -11,6 +11,7 @@ pub mod limits;
 pub(crate) mod machine;
 mod rdma;
 pub(crate) mod shutdown;
+pub(crate) mod sizes;
 pub(crate) mod telemetry;
 pub(crate) mod values;
 pub(crate) mod warnings;
@@ -26,8 +27,8 @@ use kvkeep_core::catalogue::DEFAULT_NODE_NAME;
 use kvkeep_core::{DirectoryLimits, LeaseLimits, PolicyKind, Result};
 use kvkeep_crypto::EncryptionSection;
 use kvkeep_store::config::{DramSection, NvmeSection, StoreConfig, StoreLimits};
+use kvkeep_tiers::nvme::PAGE_BYTES;
 use kvkeep_tiers::nvme::place::MAX_SEGMENTS;
-use kvkeep_tiers::nvme::{PAGE_BYTES, segments_dir};
 use serde::{Deserialize, Serialize};
 
 use crate::size::ByteSize;
@@ -298,10 +299,6 @@ impl Default for ClusterSection {
     }
 }
 
-fn default_dram_bytes(available_bytes: u64) -> ByteSize {
-    ByteSize(available_bytes / 4 / (1 << 20) * (1 << 20))
-}
-
 /// Maximum number of connections on which other nodes make calls, in addition to `listen.max_connections`. A node can use more than its
 /// share while others use less.
 pub(crate) const MAX_NODE_CONNECTIONS: u32 = 256 * kvkeep_core::catalogue::MAX_MEMBERS as u32;
@@ -312,12 +309,8 @@ const TRANSFERS_PER_CORE: u32 = 4;
 /// Default of `limits.get_read_ahead_bytes` for each drive, or for this many processors if that is more.
 const READ_AHEAD_BYTES: u64 = 32 << 20;
 const CORES_PER_READ_AHEAD: u64 = 8;
-/// Largest default of `nvme.bytes`.
-const MAX_NVME_BYTES_DEFAULT: u64 = 64 << 30;
 /// Largest default of `dram.ready_bytes`, which is the KV cache of 32,768 tokens for a model with 8 billion parameters.
 const MAX_READY_BYTES_DEFAULT: u64 = 4 << 30;
-/// The same if nobody has set memory aside for the server.
-const MAX_READY_BYTES_UNASKED: u64 = 1 << 30;
 
 impl Config {
     /// Parses TOML text.
@@ -330,39 +323,11 @@ impl Config {
         toml::to_string_pretty(self).expect("TOML can represent all fields")
     }
 
-    /// Returns the default of `dram.bytes` for this much available memory, raised to what the stored durable parts need. Otherwise a
-    /// start with unchanged settings could be refused. It can open the data folder, so only a server that starts may call it.
-    pub fn dram_for_stored_parts(&self, available_bytes: u64) -> ByteSize {
-        let default = default_dram_bytes(available_bytes);
-        // The start itself reports a folder that is in use or cannot be read.
-        if default.0 / 8 < self.limits.max_part_bytes.0
-            && !self.nvme.off
-            && self.data_dir.join("nvme").is_dir()
-            && let Ok(_lock) = data_folder::lock(&self.data_dir)
-            && let Ok(needed) = kvkeep_store::settings_check::needed_dram_bytes(&self.data_dir)
-            && needed > default
-        {
-            tracing::warn!(%default, raised_to = %needed, "little memory is available, but stored durable blocks need a larger dram.bytes");
-            return needed;
-        }
-        default
-    }
-
-    /// Returns the disk space for new segments beyond `nvme.keep_free_bytes`, and the bytes of the existing ones.
-    pub(crate) fn nvme_space(&self) -> Result<(u64, u64)> {
-        let mut folders = self.nvme.growing_folders(&self.data_dir);
-        let free = machine::free_on_file_systems(&folders)?;
-        let free = free.into_iter().map(|free| free.saturating_sub(self.nvme.keep_free_bytes.0)).sum();
-        folders.extend((!self.nvme.dirs.is_empty()).then(|| segments_dir(&self.data_dir.join("nvme"))));
-        Ok((free, folders.iter().map(|folder| machine::folder_bytes(folder)).sum()))
-    }
-
     /// Replaces each 0 that means "default" by the value for this machine, and `auto` by a path. Then checks all settings.
     pub fn resolve(mut self) -> Result<Self> {
         self.listen.unix = address::unix_socket(&self.listen.unix, &self.data_dir);
         if self.dram.bytes.0 == 0 {
-            self.dram.bytes = default_dram_bytes(machine::memory()?.available);
-            self.dram.ready_bytes.get_or_insert(ByteSize((self.dram.bytes.0 / 8).min(MAX_READY_BYTES_UNASKED)));
+            self.use_default_dram(self.default_dram(machine::memory()?.available))?;
         }
         self.dram.ready_bytes.get_or_insert(ByteSize((self.dram.bytes.0 / 2).min(MAX_READY_BYTES_DEFAULT)));
         if self.dram.max_dirty_bytes.0 == 0 {
@@ -385,11 +350,7 @@ impl Config {
             self.limits.max_transfers = machine::cores() as u32 * TRANSFERS_PER_CORE;
         }
         if !self.nvme.off && self.nvme.bytes.0 == 0 {
-            // Segment files of an earlier run are used again, and only a size that the operator has set makes them shrink.
-            let (free, ours) = self.nvme_space()?;
-            let least = if ours == 0 { 0 } else { ours.max(MIN_NVME_BYTES) };
-            let half = ((free + ours) / 2).min(MAX_NVME_BYTES_DEFAULT) / (1 << 20) * (1 << 20);
-            self.nvme.bytes = ByteSize(half.max(least));
+            self.nvme.bytes = self.default_nvme()?;
         }
         if self.limits.get_read_ahead_bytes.0 == 0 {
             let shares = u64::from(self.nvme.drives()).max(machine::cores() as u64 / CORES_PER_READ_AHEAD);

@@ -120,6 +120,8 @@ pub struct ArenaConfig {
     pub max_slot_bytes: u64,
     /// Empty memory that is populated ahead of demand, in bytes. At least two files.
     pub ready_bytes: u64,
+    /// The arena does not grow beyond its first file if that would leave fewer bytes free on the file system.
+    pub keep_free_bytes: u64,
     /// All parts are also stored elsewhere, or may be lost. If the server was killed and does not start again, another
     /// server may remove the files ([`Abandoned`]).
     pub expendable: bool,
@@ -139,6 +141,7 @@ impl ArenaConfig {
             huge_pages: false,
             max_slot_bytes,
             ready_bytes: 0,
+            keep_free_bytes: 0,
             expendable: false,
             is_exposed: false,
             file_unit_bytes: UNIT_BYTES as u64,

@@ -137,15 +137,17 @@ pub(super) fn make_quickly(state: &mut MutexGuard<'_, AllocatorState>, shared: &
 }
 
 fn make_or_warn(shared: &ArenaShared, new: NewFile) {
-    match make(shared, new) {
+    let has_warned = shared.state.lock().grow_failed.is_some();
+    match make(shared, new, shared.config.keep_free_bytes) {
         Ok(()) => shared.state.lock().grow_failed = None,
+        Err(_) if has_warned => {}
         Err(error) => tracing::warn!(%error, "the arena stays smaller than configured"),
     }
 }
 
-fn make(shared: &ArenaShared, new: NewFile) -> Result<()> {
+fn make(shared: &ArenaShared, new: NewFile, keep_free_bytes: u64) -> Result<()> {
     let NewFile { index, bytes, ordered_by } = new;
-    match build(shared, index, bytes) {
+    match build(shared, index, bytes, keep_free_bytes) {
         Ok(mut file) => {
             let watcher = shared.watcher.read();
             if let Some(watcher) = &*watcher {
@@ -180,13 +182,28 @@ fn make(shared: &ArenaShared, new: NewFile) -> Result<()> {
     }
 }
 
-fn build(shared: &ArenaShared, index: u16, bytes: u64) -> io::Result<Box<ArenaFile>> {
+/// Fails unless the file system has room for `bytes` beside those that must stay free.
+fn check_room(shared: &ArenaShared, bytes: u64, keep_free_bytes: u64) -> io::Result<()> {
+    if keep_free_bytes == 0 {
+        return Ok(());
+    }
+    let space = rustix::fs::statvfs(&shared.config.dir)?;
+    if space.f_bavail * space.f_frsize < bytes + keep_free_bytes {
+        return Err(io::Error::other(format!("the last {} MiB are left to engines", keep_free_bytes >> 20)));
+    }
+    Ok(())
+}
+
+fn build(shared: &ArenaShared, index: u16, bytes: u64, keep_free_bytes: u64) -> io::Result<Box<ArenaFile>> {
+    check_room(shared, bytes, keep_free_bytes)?;
     let path = path_of(&shared.config.dir, index);
     let file = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(&path)?;
     file.set_len(bytes)?;
     let len = usize::try_from(bytes).map_err(io::Error::other)?;
     let mapping =
         ArenaMapping::new(&file, len, index, shared.config.huge_pages, shared.lock.clone(), &|| pause(shared))?;
+    // Other threads and servers may have taken the same space meanwhile.
+    check_room(shared, 0, keep_free_bytes)?;
     let file = ArenaFile::new(mapping, path, nonce()).ok_or_else(|| io::Error::other("the file is too short"))?;
     Ok(Box::new(file))
 }
@@ -224,7 +241,7 @@ pub(super) fn first_file(shared: &ArenaShared) -> Result<()> {
         return Err(Error::new(ErrorKind::Config, "the arena has no room for a file"));
     };
     drop(state);
-    make(shared, new)
+    make(shared, new, 0)
 }
 
 /// Starts a thread. It ends when the state is closed.

@@ -450,7 +450,7 @@ async fn a_full_disk_refuses_and_loses_nothing() {
     }
     let mut node = Node::new(Options { nvme_bytes: 512 << 20, ..Options::default() });
     fs::create_dir_all(node.data_dir()).unwrap();
-    let mount = "mount -t tmpfs -o size=200m tmpfs \"$0\" && exec \"$@\"";
+    let mount = "mount -t tmpfs -o size=520m tmpfs \"$0\" && fallocate -l 320m \"$0/of-others\" && exec \"$@\"";
     let data_dir = node.data_dir().display().to_string();
     node.options_mut().wrapper = ["unshare", "--mount", "sh", "-c", mount].map(String::from).to_vec();
     node.options_mut().wrapper.push(data_dir);

@@ -32,7 +32,10 @@ async fn every_append_to_a_full_nvme_tier_says_full_and_leaves_its_blocks_readab
     const BLOCKS: u64 = 64;
     // In the second case, the file system has no room for any segment.
     for nvme in ["", "keep_free_bytes = \"1000TiB\""] {
-        let node = Node::start(Options { nvme_bytes: 64 << 20, nvme: nvme.into(), ..Options::default() });
+        let mut node = Node::start(Options { nvme_bytes: 64 << 20, ..Options::default() });
+        node.terminate().await;
+        node.options_mut().nvme = nvme.into();
+        node.restart();
         let ns = namespace(&node).await;
         let mut refused = 0;
         for n in 0.. {

@@ -69,9 +69,11 @@ async fn a_node_counts_tokens_that_were_looked_up_and_loaded_and_the_time_that_t
 
 #[tokio::test]
 async fn a_full_disk_is_reported_and_refused_parts_are_counted() {
+    let mut node = Node::start(Options::default());
+    node.terminate().await;
     // The file system has less free space than the node must leave to others.
-    let options = Options { nvme: "keep_free_bytes = \"1000TiB\"\n".into(), ..Options::default() };
-    let node = Node::start(options);
+    node.options_mut().nvme = "keep_free_bytes = \"1000TiB\"\n".into();
+    node.restart();
     let client = node.client().await;
     let ns = super::namespace(&client, &layouts::plain(BLOCK_BYTES as u64)).await;
     let put = super::put_of(&payload::prefix(1, 3), BLOCK_BYTES, Durability::Durable);

@@ -869,6 +869,9 @@ class Namespace:
         None if that came too late. The others count blocks from the prompt's beginning: all that were looked up, those in the engine's
         own cache, and the ends of its load and of what has arrived. `unvouched_tokens` were not saved, because they depend on KV cache
         from a source that the connector cannot vouch for. With `blocks=0`, only those are reported."""
+    def report_holes(self, *, outage_tokens: int = 0, hashing_tokens: int = 0, refused_tokens: int = 0) -> None:
+        """Tells `kvkeep status` how many tokens the connector has given up on, and returns at once. Their saves failed because the server
+        was unreachable, because the weights were still being hashed, or because the server refused them."""
     def touch(self, keys: Keys, *, key_len: int | None = None, call: Call | None = None) -> int:
         """Counts as a use of the blocks for the eviction policy. Returns how many of them are cached."""
     def get_into(

@@ -42,6 +42,11 @@ impl Namespace {
         self.engine()?.report_prompt(prefix, outcome).map_err(|e| raise(&e))
     }
 
+    #[pyo3(signature = (*, outage_tokens = 0, hashing_tokens = 0, refused_tokens = 0))]
+    fn report_holes(&self, outage_tokens: u32, hashing_tokens: u32, refused_tokens: u32) -> PyResult<()> {
+        self.engine()?.report_holes(outage_tokens, hashing_tokens, refused_tokens).map_err(|e| raise(&e))
+    }
+
     #[pyo3(signature = (leases = None, *, requests = Vec::new()))]
     fn release(&self, leases: Option<&Bound<'_, PyAny>>, requests: Vec<Bound<'_, PyAny>>) -> PyResult<()> {
         let leases: Vec<u64> = match leases {

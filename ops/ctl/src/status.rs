@@ -30,6 +30,12 @@ const TIMING_ADVICE: [(&str, &str); 5] = [
 ];
 /// The same for programs that use an SDK.
 const SDK_TIMING_ADVICE: &str = "set compute_us_per_token in your calls";
+/// Why a connector's save has failed: the word in the name of the counter, and its explanation.
+const HOLE_CAUSES: [(&str, &str); 3] = [
+    ("outage", "an engine offered them while the server was unreachable"),
+    ("hashing", "an engine offered them while its weights were being hashed"),
+    ("refused", "the server refused them"),
+];
 
 /// `status`
 pub async fn run(server: &Server) -> Outcome {
@@ -101,6 +107,7 @@ pub fn benefit(
     let loaded = by_name(loaded.into_iter());
     let (compute_ms, load_ms) = (count("avoided_compute_us") / 1000, count("load_us") / 1000);
     let timed = count("timed_tokens");
+    let holes = HOLE_CAUSES.map(|(cause, _)| (Some(cause), count(&format!("hole_{cause}_tokens"))));
     json!({
         "lookups": traffic.iter().map(|model| model.lookups).sum::<u64>(),
         "lookup_tokens": looked_up,
@@ -118,6 +125,7 @@ pub fn benefit(
         "timed_tokens": timed,
         "late_lookups": count("late_lookups"),
         "unvouched_tokens": count("unvouched_tokens"),
+        "hole_tokens": by_name(holes.into_iter()),
         "models": show::list(traffic, |m| fields!(m =>
             tenant, model, lookups, lookup_tokens,
             hit_percent: percent(m.found.iter().map(|found| found.tokens).sum(), m.lookup_tokens),
@@ -197,6 +205,11 @@ fn text(status: &Value) -> String {
     if count("unvouched_tokens") > 0 {
         let why = "they depend on another connector, whose load failed or which is not in trusted_connectors";
         line("not saved", format!("{}: {why}", tokens("unvouched_tokens")));
+    }
+    for (cause, why) in HOLE_CAUSES {
+        if let Some(lost) = benefit["hole_tokens"][cause].as_u64() {
+            line("hole", format!("{} tokens: {why}, and they could not be saved later", HumanCount(lost)));
+        }
     }
     if let Some(next) = benefit["timing_advice"].as_str().or(status["next_step"].as_str()) {
         line("next step", printable(next));
@@ -369,6 +382,14 @@ too late    no lookup, as far as the engines reported
         let some = text(&status(&[("unvouched_tokens", 1280)], &[], &[]));
         assert!(some.contains("not saved  1,280 tokens: they depend on another connector"), "{some}");
         assert!(!text(&status(&[], &[], &[])).contains("not saved"));
+    }
+
+    #[test]
+    fn each_hole_is_shown_with_its_cause() {
+        let some = text(&status(&[("hole_outage_tokens", 1280), ("hole_hashing_tokens", 64)], &[], &[]));
+        assert!(some.contains("1,280 tokens: an engine offered them while the server was unreachable"), "{some}");
+        assert!(some.contains("64 tokens: an engine offered them while its weights were being hashed"), "{some}");
+        assert!(!some.contains("refused"), "{some}");
     }
 
     #[test]

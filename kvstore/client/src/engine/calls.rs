@@ -141,6 +141,17 @@ impl Engine {
         Ok(())
     }
 
+    /// Tells the server in the background how many tokens the connector has given up on, by the cause of their failed save: an
+    /// unreachable server, weights that were still being hashed, or a refusal.
+    ///
+    /// # Errors
+    /// `config` if no engine can run in this process.
+    pub fn report_holes(&self, outage_tokens: u32, hashing_tokens: u32, refused_tokens: u32) -> Result<()> {
+        let holes = kvkeep_proto::v1::HoleReport { outage_tokens, hashing_tokens, refused_tokens };
+        self.state()?.release(std::iter::once(Release::Holes(holes)));
+        Ok(())
+    }
+
     /// Reads parts into regions and waits for the result, see [`Self::submit_get`].
     ///
     /// # Errors

@@ -79,6 +79,7 @@ pub(super) enum Release {
     /// It usually follows the release of its lease, and then shares that call.
     Report(Box<v1::PromptReport>),
     UnvouchedTokens(u32),
+    Holes(v1::HoleReport),
 }
 
 impl Io {
@@ -241,6 +242,12 @@ impl Io {
                 Release::Report(report) => request.prompts.push(*report),
                 Release::UnvouchedTokens(more) => {
                     request.unvouched_tokens = request.unvouched_tokens.saturating_add(more);
+                }
+                Release::Holes(more) => {
+                    let holes = request.holes.get_or_insert_default();
+                    holes.outage_tokens = holes.outage_tokens.saturating_add(more.outage_tokens);
+                    holes.hashing_tokens = holes.hashing_tokens.saturating_add(more.hashing_tokens);
+                    holes.refused_tokens = holes.refused_tokens.saturating_add(more.refused_tokens);
                 }
             }
         }

@@ -388,7 +388,13 @@ impl Api {
         let leases: Vec<_> = request.lease_ids.into_iter().map(LeaseId).collect();
         let mut released = self.end_leases(call, &leases, &requests);
         released += self.blocks.abandon(call.caller, request.reservation_ids.into_iter().map(ReservationId));
-        self.telemetry.counters.unvouched_tokens.add(u64::from(request.unvouched_tokens));
+        let counters = &self.telemetry.counters;
+        counters.unvouched_tokens.add(u64::from(request.unvouched_tokens));
+        if let Some(holes) = request.holes {
+            counters.hole_outage_tokens.add(u64::from(holes.outage_tokens));
+            counters.hole_hashing_tokens.add(u64::from(holes.hashing_tokens));
+            counters.hole_refused_tokens.add(u64::from(holes.refused_tokens));
+        }
         request.prompts.iter().try_for_each(|report| self.count_report(call, report))?;
         Ok(v1::ReleaseReply { released })
     }

@@ -90,6 +90,12 @@ kvkeep_store::counters! {
     late_lookups => "kvkeep_late_lookups_total",
     /// Tokens that engines have not saved, because they depend on a load of another connector that failed or is not trusted.
     unvouched_tokens => "kvkeep_unvouched_tokens_total",
+    /// Tokens that SGLang or LMCache offered while the server was unreachable, and that could not be saved later.
+    hole_outage_tokens => "kvkeep_hole_outage_tokens_total",
+    /// Tokens that SGLang or LMCache offered while the weights were being hashed, and that could not be saved later.
+    hole_hashing_tokens => "kvkeep_hole_hashing_tokens_total",
+    /// Tokens of SGLang or LMCache that the server refused, and that could not be saved later.
+    hole_refused_tokens => "kvkeep_hole_refused_tokens_total",
     /// Lookups and touches that were written to the trace (`record.dir`).
     recorded_prompts => "kvkeep_recorded_prompts_total",
     /// Lookups and touches that are missing in the trace, because its disk was too slow or a write failed.

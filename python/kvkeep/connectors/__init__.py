@@ -7,6 +7,7 @@
 * `transformers`: saves and restores `Cache` objects.
 * `identity`, `checkpoint`: what decides the values of a KV cache. `binding`: the namespace that belongs to it.
 * `comparison`: detects changes that the identity does not cover. `weights`: a quick weights id from samples.
+* `late_saves`: saves the pages that SGLang or LMCache offered during an outage.
 * `conversations`: saves finished requests to their sessions.
 * `versions`: the supported releases of the engines. `interfaces`: what the connectors use of them.
 * `guard`, `uncached`: with any other release, the engine runs without the cache.

@@ -163,6 +163,7 @@ WAYS = {
             "sglang.srt.managers.scheduler.Scheduler": "_request_dispatcher init_request_dispatcher tree_cache tp_worker tp_cpu_group "
             "weight_updater _maybe_namespace_elastic_radix_cache run_batch process_batch_result",
             "sglang.srt.managers.cache_controller.HiCacheController": "storage_backend",
+            "sglang.srt.managers.cache_controller.StorageOperation": "hash_value host_indices completed_tokens",
             "sglang.srt.managers.schedule_batch.ScheduleBatch": "forward_mode extend_num_tokens",
             "sglang.srt.managers.schedule_batch.ForwardMode": "is_extend",
             "sglang.srt.managers.scheduler_components.weight_updater.SchedulerWeightUpdaterManager": "offload_tags",

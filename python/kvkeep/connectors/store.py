@@ -71,6 +71,11 @@ class Store:
     def has_mismatch(self) -> bool:
         return self.checks is not None and self.checks.mismatches > 0
 
+    @property
+    def has_ended(self) -> bool:
+        """It will never save anything again."""
+        return self.has_mismatch or self.binding.has_ended
+
     def usable(self, max_start_seconds: float = 0.0) -> kvkeep.Namespace | None:
         """Returns the namespace for a new lookup, load or save. None: it is a miss. Until `max_start_seconds` after the creation of this
         object, it waits for a namespace that is about to be chosen, and for a private server that is starting."""

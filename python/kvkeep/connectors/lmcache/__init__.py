@@ -6,6 +6,7 @@
 * `adapter`: LMCache's interface for L2 adapters, with tasks, three event descriptors, and locks, which are leases.
 * `spaces`: maps LMCache's keys to namespaces, blocks and parts.
 * `vllm`: a connector for vLLM that sends the engine's identity to LMCache's server, in the form of `tags`.
+* `unshared`: the blocks that this connector stores once it knows the weights.
 * `models`: the identities of engines that use LMCache's own connector instead.
 
 docs/engines/lmcache.md has the options.

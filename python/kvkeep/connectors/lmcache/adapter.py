@@ -3,7 +3,7 @@
 - Lookup and lock takes one lease per namespace and task, and reports each key separately, as groups with a sliding
   window require. The lease ends when all its keys are unlocked, or after `lease_seconds`.
 - Store succeeds if every object is stored afterwards, and reports only the
-  bytes of new objects. It waits up to `max_save_seconds` for a private server to start.
+  bytes of new objects. It waits up to `max_save_seconds` for a private server to start. Objects that fail are saved later.
 - Load fills the caller's memory, and skips an object if a part is missing or has the wrong size.
 """
 
@@ -15,7 +15,7 @@ import os
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any
+from typing import Any, NamedTuple
 
 from lmcache.lmcache_native import Bitmap
 from lmcache.logging import init_logger
@@ -30,6 +30,7 @@ import kvkeep
 from .. import guard
 from ..comparison import Comparison
 from ..hints import HintReader
+from ..late_saves import Failure, LateSaves, Offer, piece_of
 from ..leases import look_up
 from ..memory import shared_at
 from ..puts import put_all
@@ -45,6 +46,15 @@ HINT_SETTING = "lmcache.kvkeep"
 """Name of our hints in the `kv_transfer_params` of a request. LMCache passes on only names with its own prefix."""
 _THREADS = {"store": 2, "lookup": 2, "load": 4}
 """Threads per kind of task, so that tasks of different kinds do not wait for each other. They wait for the server, not for the GIL."""
+
+_Buffer = tuple[int, int] | bytearray
+"""The address and size of an object in LMCache's memory, or a copy of it."""
+
+
+class _Saved(NamedTuple):
+    is_whole: bool
+    fresh_bytes: int
+    failure: Failure | None
 
 
 class _Tasks:
@@ -136,6 +146,8 @@ class KVKeepAdapter(L2AdapterInterface, metaclass=guard.Guarded):
         self._accounts = Accounts()
         self._calls = Calls(log, self._options.prefill_us_per_token)
         self._hints = HintReader(log)
+        self._l1 = range(l1_memory_desc.ptr, l1_memory_desc.ptr + l1_memory_desc.size) if l1_memory_desc else range(0)
+        self._late_saves = LateSaves(self._save_late, log)
         self._stores, self._lookups, self._loads = (_Tasks(kind, self._calls) for kind in _THREADS)
 
     def get_store_event_fd(self) -> int:
@@ -157,60 +169,91 @@ class KVKeepAdapter(L2AdapterInterface, metaclass=guard.Guarded):
         return self._stores.pop_all()
 
     def _store(self, keys: list[ObjectKey], objects: list[MemoryObj]) -> L2StoreResult:
-        fresh = []
         spaces = self._spaces.of_objects(keys, objects)
-        whole = None not in spaces
+        whole, fresh_bytes = None not in spaces, 0
         for space, items in _grouped(keys, spaces):
-            namespace = space.usable(self._options.max_save_seconds)
-            if is_probe(keys[items[0]]):
-                self._compare_probe(space, namespace, [(keys[n], objects[n]) for n in items])
-                continue
-            if namespace is None:
-                whole = False
-                continue
-            blocks, parts, order = _blocks(space, keys, items)
-            buffers = [(objects[n].data_ptr, objects[n].get_size()) for n in order]
-            put = functools.partial(
-                namespace.put_from,
-                blocks,
-                buffers,
-                parts=parts,
-                unordered=True,
-                # No process can find private objects after the end of this one.
-                durability="cached" if space.is_private else self._options.durability,
-                values=self._spaces.value_layout(keys[items[0]], space),
-                call=self._call(self._options.max_save_seconds, keys[items[0]]),
-            )
-            stored, outcomes = put_all(put)
-            space.not_finite.after(stored)
-            for n, outcome in zip(order, outcomes):
-                if outcome == kvkeep.STORED:
-                    fresh.append(n)
-                elif outcome != kvkeep.ALREADY_PRESENT:
-                    whole = False
-            present = [n for n, outcome in zip(order, outcomes) if outcome == kvkeep.ALREADY_PRESENT]
-            if space.checks is not None and present:
-                last = [_block(space, keys[n], objects[n]) for n in present[-space.checks.blocks_needed :]]
-                space.checks.compare(namespace, last, self._call(self._options.max_load_seconds, keys[items[0]]))
-        sizes = [objects[n].get_size() for n in fresh]
-        new, forgotten = self._accounts.add((keys[n], size) for n, size in zip(fresh, sizes))
+            saved = self._save(space, [keys[n] for n in items], [(objects[n].data_ptr, objects[n].get_size()) for n in items])
+            whole &= saved.is_whole
+            fresh_bytes += saved.fresh_bytes
+            if saved.failure is not None:
+                failed = (items[n] for n in saved.failure.parts)
+                self._late_saves.add(space, (self._offer(keys[n], objects[n]) for n in failed), saved.failure)
+        return L2StoreResult(whole, fresh_bytes)
+
+    def _offer(self, key: ObjectKey, obj: MemoryObj) -> Offer[ObjectKey]:
+        counts = rank_of(key) == key.object_group_id == 0 and not is_probe(key)
+        # A serialized object is a flat buffer that LMCache frees after the task. Only L1's main arena is never unmapped.
+        is_transient = len(obj.meta.shape) == 1 or obj.data_ptr not in self._l1
+        return Offer(key, [obj.data_ptr], [obj.get_size()], self._options.chunk_tokens * counts, is_transient)
+
+    def _save_late(self, space: Space, keys: list[ObjectKey], copies: list[bytearray]) -> Failure | None:
+        # LMCache offers an object again if it has evicted it and got it back.
+        left = {key: n for n, key in enumerate(keys)}
+        unique = list(left)
+        for _, items in _grouped(unique, [space] * len(unique)):
+            group = [unique[n] for n in items]
+            failure = self._save(space, group, [copies[left[key]] for key in group]).failure
+            failed = {group[n] for n in failure.parts} if failure else set()
+            for key in set(group) - failed:
+                del left[key]
+            if failure is not None:
+                # No object overtakes the probe that vouches for it.
+                return failure._replace(parts=list(left.values()))
+        return None
+
+    def _save(self, space: Space, keys: list[ObjectKey], buffers: Sequence[_Buffer]) -> _Saved:
+        """Saves objects that have the same salt."""
+        namespace = space.usable(self._options.max_save_seconds)
+        if is_probe(keys[0]):
+            return _Saved(True, 0, self._compare_probe(space, namespace, keys, buffers))
+        if namespace is None:
+            return _Saved(False, 0, Failure.of_unusable(range(len(keys)), space))
+        blocks, parts, order = _blocks(space, keys, list(range(len(keys))))
+        put = functools.partial(
+            namespace.put_from,
+            blocks,
+            [buffers[n] for n in order],
+            parts=parts,
+            unordered=True,
+            # No process can find private objects after the end of this one.
+            durability="cached" if space.is_private else self._options.durability,
+            values=self._spaces.value_layout(keys[0], space),
+            call=self._call(self._options.max_save_seconds, keys[0]),
+        )
+        stored, outcomes = put_all(put)
+        space.not_finite.after(stored)
+        fresh = [(keys[n], _piece(buffers[n])[1]) for n, outcome in zip(order, outcomes) if outcome == kvkeep.STORED]
+        new, forgotten = self._accounts.add(fresh)
         if new:
             self._notify_keys_stored(list(new), list(new.values()))
         if forgotten:
             self._notify_keys_deleted(list(forgotten), list(forgotten.values()))
-        return L2StoreResult(whole, sum(sizes))
+        present = [n for n, outcome in zip(order, outcomes) if outcome == kvkeep.ALREADY_PRESENT]
+        if space.checks is not None and present:
+            last = [_block(space, keys[n], buffers[n]) for n in present[-space.checks.blocks_needed :]]
+            space.checks.compare(namespace, last, self._call(self._options.max_load_seconds, keys[0]))
+        failure = Failure.of_put(stored, outcomes)
+        return _Saved(
+            len(fresh) + len(present) == len(keys),
+            sum(size for _, size in fresh),
+            failure and failure._replace(parts=[order[n] for n in failure.parts]),
+        )
 
     def _compare_probe(
-        self, space: Space, namespace: kvkeep.Namespace | None, ranks: list[tuple[ObjectKey, MemoryObj]]
-    ) -> None:
+        self, space: Space, namespace: kvkeep.Namespace | None, keys: list[ObjectKey], buffers: Sequence[_Buffer]
+    ) -> Failure | None:
         try:
-            if namespace is not None and space.checks is not None:
-                for key, obj in ranks:
-                    space.checks.compare_probe(
-                        namespace, _block(space, key, obj), self._call(self._options.max_save_seconds, key)
-                    )
+            if space.checks is None:
+                return None
+            if namespace is None:
+                return Failure.of_unusable(range(len(keys)), space)
+            for key, buffer in zip(keys, buffers):
+                call = self._call(self._options.max_save_seconds, key)
+                space.checks.compare_probe(namespace, _block(space, key, buffer), call)
+            return None
         except kvkeep.Error as e:
             self._calls.failed("probe", e)
+            return Failure.of_error(range(len(keys)), e)
         finally:
             space.end_probe()
 
@@ -323,14 +366,18 @@ class KVKeepAdapter(L2AdapterInterface, metaclass=guard.Guarded):
         """Waits for running tasks and releases all locks. Tasks that are submitted later fail. Idempotent."""
         for tasks in (self._stores, self._lookups, self._loads):
             tasks.finish()
+        self._late_saves.close()
         self._spaces.close()
         for tasks in (self._stores, self._lookups, self._loads):
             tasks.close()
 
     def report_status(self) -> dict:
         """The adapter is always healthy, because its tasks always end. `namespaces` shows whether the server is reachable, and counts the
-        `comparisons` and `mismatches`."""
-        namespaces = {(space.namespace or space.binding).name: space.describe() for space in self._spaces.all()}
+        `comparisons`, the `mismatches` and the `holes` that wait for a late save."""
+        namespaces = {
+            (space.namespace or space.binding).name: space.describe() | {"holes": self._late_saves.waiting(space)}
+            for space in self._spaces.all()
+        }
         return {"is_healthy": True, "type": "KVKeepAdapter", "shared_memory": self.is_shared, "namespaces": namespaces}
 
     def get_memory_tags(self):
@@ -372,8 +419,12 @@ def _blocks(
     return list(by_block), parts, [n for of_one in by_block.values() for n in of_one]
 
 
-def _block(space: Space, key: ObjectKey, obj: MemoryObj) -> Block:
-    return Block(space.block_of(key), rank_of(key), [(obj.data_ptr, obj.get_size())])
+def _block(space: Space, key: ObjectKey, buffer: _Buffer) -> Block:
+    return Block(space.block_of(key), rank_of(key), [_piece(buffer)])
+
+
+def _piece(buffer: _Buffer) -> tuple[int, int]:
+    return buffer if isinstance(buffer, tuple) else piece_of(buffer)
 
 
 def _fits(space: Space, obj: MemoryObj, length: int) -> bool:

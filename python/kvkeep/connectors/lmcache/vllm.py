@@ -30,6 +30,7 @@ from ..identity import Identity, Unknown, digest_of
 from ..option_values import names, switch
 from ..speed import Speed
 from .tags import PRIVATE, PROBE, SPEED_SETTING, Contents, ModelTag, SaltTag
+from .unshared import UnsharedBlocks
 
 _import_error = None
 try:
@@ -171,6 +172,10 @@ class _Request:
     prompt_tokens: int
     salt: str | None = None
     """The salt for LMCache. None: the request has neither been looked up nor stored."""
+    is_shared: bool = False
+    """Other engines can find its chunks."""
+    fills_hole: bool = False
+    """It continues blocks that were not shared."""
 
 
 class KVKeepLMCacheConnector(LMCacheMPConnector, metaclass=guard.Guarded):
@@ -212,6 +217,7 @@ class KVKeepLMCacheConnector(LMCacheMPConnector, metaclass=guard.Guarded):
         adapters = Adapters(None, adapter_settings_of(vllm_config), named, option, lambda *_: None)
         self._sharing = Sharing(adapters, cast(Any, self._probe), _MAX_WAIT, lambda _: None, self._stop_stores)
         self._requests: dict[str, _Request] = {}
+        self._unshared = UnsharedBlocks()
         engine.watch(self._sharing)
         self._provenance = Provenance(engine, names("trusted_connectors", options.trusted_connectors))
         self._provenance.watch(lambda connector: connector is self)
@@ -236,6 +242,7 @@ class KVKeepLMCacheConnector(LMCacheMPConnector, metaclass=guard.Guarded):
         if self._may_share(state):
             found: tuple[int | None, bool] = super().get_num_new_matched_tokens(request, num_computed_tokens)
             return found
+        self._unshared.add(request.block_hashes)
         tracker = self._get_or_create_request_tracker(request)
         if not self._probe.is_request(request.request_id) or self._probe.is_cancelled:
             tracker.max_offload_tokens = 0
@@ -259,6 +266,11 @@ class KVKeepLMCacheConnector(LMCacheMPConnector, metaclass=guard.Guarded):
     def request_finished(self, request: Any, block_ids: list[int]) -> Any:
         if state := self._requests.pop(request.request_id, None):
             self._sharing.finish(state.share)
+            tracker = self.request_trackers.get(request.request_id)
+            if not state.is_shared:
+                self._unshared.add(request.block_hashes)
+            elif state.fills_hole and tracker and tracker.num_stored_tokens + self._chunk_tokens > state.prompt_tokens:
+                self._unshared.remove(request.block_hashes)
         return super().request_finished(request, block_ids)
 
     def reset_cache(self) -> Any:
@@ -279,6 +291,8 @@ class KVKeepLMCacheConnector(LMCacheMPConnector, metaclass=guard.Guarded):
         tracker = super()._get_or_create_request_tracker(_with_digests(request, state.share.media.digests()))
         # Without a salt, the request neither loads nor stores, but LMCache still checks the text.
         tracker.cache_salt = state.salt or ""
+        if state.fills_hole:
+            tracker.need_full_lookup = True
         tracker.request_configs = {**(tracker.request_configs or {}), SPEED_SETTING: self._speed.for_call()}
         return tracker
 
@@ -290,6 +304,9 @@ class KVKeepLMCacheConnector(LMCacheMPConnector, metaclass=guard.Guarded):
             if weights is None:
                 # The engine can still use L1 for itself.
                 suffix = bytes.fromhex(digest_of([self._private, suffix]))
+                self._unshared.add(state.request.block_hashes)
+            state.is_shared = weights is not None
+            state.fills_hole = state.is_shared and self._unshared.has_any(state.request.block_hashes)
             state.salt = str(SaltTag.of(weights or PRIVATE, suffix, state.user_salt))
         return suffix is not None
 

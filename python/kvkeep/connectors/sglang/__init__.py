@@ -9,6 +9,7 @@
 * `options`: the options in `"kvkeep"`.
 * `identity`, `settings`, `adapters`: what the engine computes. `engine`, `sharing`: what happens if that changes while it runs.
 * `pools`: a host pool, its namespace, and its memory.
+* `backups`: the pages of a failed backup, which are saved later.
 * `hits`: how much of a prefix can be used, by the hit policies of the second version of the interface.
 
 For each request, SGLang calls exists, and then get with the smallest result of all ranks. Pages that exists found are leased until the get, so

@@ -17,7 +17,8 @@ import functools
 import hashlib
 import itertools
 import logging
-from collections.abc import Callable, Sequence
+from array import array
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 
 import torch
@@ -31,6 +32,7 @@ from .. import versions
 from ..comparison import tolerance_of
 from ..finite import Run, value_layout
 from ..identity import Identity
+from ..late_saves import Failure, piece_of
 from ..options import StoreOptions
 from ..puts import put_all
 from ..spot_checks import Block, Values
@@ -96,6 +98,8 @@ class Pool(Store):
         """`computed_in`: the type of the model's computation, None if it is quantized. Raises Unsupported with the reason if the pool cannot
         be stored."""
         self.name, self.host_pool = str(name), host_pool
+        # At its end, SGLang drops the pool's buffers without closing the backend, while a late save can still read them.
+        self._allocations = list(vars(host_pool).values())
         self._rows = getattr(host_pool, "logical_page_size", None) or host_pool.page_size or 1
         rank = rank_of(config, name, host_pool)
         self.rank, self._parts = rank.index, [(0, rank.index)]
@@ -201,24 +205,50 @@ class Pool(Store):
         self,
         keys: Sequence[bytes],
         host_indices: torch.Tensor,
-        before: Sequence[str] | None,
-        salt: bytes,
+        parent: bytes | None,
+        position: int,
         durability: str,
         call: kvkeep.Call,
-    ) -> list[bool]:
-        """Saves pages, and returns which of them are stored. `salt` follows the hashes in `before`."""
+    ) -> tuple[list[bool], Failure | None]:
+        """Saves pages, and returns which of them are stored. `position`: that of the first one in its prefix."""
+        memory = self._buffers(host_indices, len(keys))
+        return self._put(keys, memory, lambda n: self._block(keys[n], host_indices, n), parent, position, durability, call)
+
+    def put_copies(
+        self,
+        keys: Sequence[bytes],
+        copies: Sequence[bytearray],
+        parent: bytes | None,
+        position: int,
+        durability: str,
+        call: kvkeep.Call,
+    ) -> Failure | None:
+        """As `put`, for copies of the pieces that `addresses_of` has named."""
+
+        def block(n: int) -> Block:
+            return Block(keys[n], self.rank, [piece_of(copies[n])])
+
+        return self._put(keys, (copies,), block, parent, position, durability, call)[1]
+
+    def _put(
+        self,
+        keys: Sequence[bytes],
+        memory: tuple,
+        block: Callable[[int], Block],
+        parent: bytes | None,
+        position: int,
+        durability: str,
+        call: kvkeep.Call,
+    ) -> tuple[list[bool], Failure | None]:
         if (namespace := self.usable()) is None:
-            return [False] * len(keys)
-        buffers, blocks = self._buffers(host_indices, len(keys))
-        parent = key_of(before[-1]) + salt if before else None
+            return [False] * len(keys), Failure.of_unusable(range(len(keys)), self)
         put = functools.partial(
             namespace.put_from,
             keys,
-            buffers,
-            blocks,
+            *memory,
             parts=self._parts,
             parent=parent,
-            first_block=len(before or ()),
+            first_block=position,
             durability=durability,
             values=self._value_layout,
             call=call,
@@ -228,11 +258,20 @@ class Pool(Store):
         if self.checks is not None:
             present = [n for n, outcome in enumerate(outcomes) if outcome == kvkeep.ALREADY_PRESENT]
             # Later tokens depend more on the model's settings.
-            last = [self._block(keys[n], host_indices, n) for n in present[-self.checks.blocks_needed :]]
+            last = [block(n) for n in present[-self.checks.blocks_needed :]]
             self.checks.compare(namespace, last, call)
-        return [outcome in (kvkeep.STORED, kvkeep.ALREADY_PRESENT) for outcome in outcomes]
+        kept = [outcome in (kvkeep.STORED, kvkeep.ALREADY_PRESENT) for outcome in outcomes]
+        return kept, Failure.of_put(stored, outcomes)
 
     # Memory of the pages.
+
+    def addresses_of(self, host_indices: torch.Tensor, count: int) -> Iterator[tuple[Sequence[int], Sequence[int]]]:
+        """Yields the addresses and sizes of the pieces of each page."""
+        addresses, sizes = self._pieces(host_indices.detach().to(device="cpu", dtype=torch.int64))
+        if len(addresses) != count * len(self._sizes) or sizes != self._sizes * count:
+            raise ValueError(f"the pages of pool {self.name} have another shape than before")
+        each = len(self._sizes)
+        return ((array("Q", addresses[n * each : (n + 1) * each]), self._sizes) for n in range(count))
 
     def _block(self, key: bytes, host_indices: torch.Tensor, n: int) -> Block:
         addresses, sizes = self._pieces(host_indices[n * self._rows : (n + 1) * self._rows].cpu())
@@ -277,11 +316,7 @@ class Pool(Store):
         rows = host_indices.reshape(count, self._rows)[:, 0]
         if self._geometry is not None and not torch.any(rows % self._rows):
             return self._geometry, (rows // self._rows).contiguous().numpy()
-        addresses, sizes = self._pieces(host_indices)
-        if len(addresses) != count * len(self._sizes) or sizes != self._sizes * count:
-            raise ValueError(f"the pages of pool {self.name} have another shape than before")
-        each = len(self._sizes)
-        return [_place(addresses[n * each : (n + 1) * each], self._sizes) for n in range(count)], None
+        return [_place(addresses, sizes) for addresses, sizes in self.addresses_of(host_indices, count)], None
 
 
 def has_draft_layers(host_pool) -> bool:

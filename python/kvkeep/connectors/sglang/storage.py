@@ -3,7 +3,7 @@
 - `exists` leases the pages that it finds until the `get`, or until the lease expires. Detaching the backend ends
   its leases and keeps its blocks.
 - `set` stores each page completely or not at all. Pages that exist, or that another engine is storing, count as
-  stored.
+  stored. Those that fail are reported as failed, and saved later if the host pool still has them.
 """
 
 from __future__ import annotations
@@ -33,9 +33,11 @@ from ..binding import unknown_weights
 from ..comparison import Comparison
 from ..hints import ACTION, HintReader, in_envelope
 from ..identity import Identity, Unknown
+from ..late_saves import Failure, LateSaves, Offer
 from ..leases import look_up
 from ..store import Calls
 from . import hits
+from .backups import Page, rest_of_backup, runs_of
 from .engine import Engine
 from .identity import former_id_of, identity_of, resolved, typed_arguments, with_draft, with_draft_if_known
 from .options import Options
@@ -120,6 +122,7 @@ class KVKeepStorage(HiCacheStorage, metaclass=guard.Guarded):
         self._pools: dict[str, Pool] = {}
         self._calls = Calls(log, self._options.prefill_us_per_token, self._engine and self._engine.speed)
         self._hints = HintReader(log)
+        self._late_saves = LateSaves(self._save_late, log)
 
     def consumes_kv_hints(self) -> bool:
         """Since 1.0: SGLang passes the hints of a request to lookups and loads."""
@@ -269,8 +272,12 @@ class KVKeepStorage(HiCacheStorage, metaclass=guard.Guarded):
         pool = self._pools.get(str(name))
         if pool is None or not keys or pool.usable(max_start_seconds) is None:
             return None
-        salt = self._sharing.salt
-        return None if salt is None or any(each.has_mismatch for each in list(self._pools.values())) else (pool, salt)
+        salt = self._salt()
+        return None if salt is None else (pool, salt)
+
+    def _salt(self) -> bytes | None:
+        """None: the engine neither loads nor saves."""
+        return None if any(each.has_mismatch for each in list(self._pools.values())) else self._sharing.salt
 
     def _matched(self, name: str, keys: list[bytes], extra_info) -> int:
         if not (usable := self._usable(name, keys, self._options.max_lookup_seconds)):
@@ -305,19 +312,52 @@ class KVKeepStorage(HiCacheStorage, metaclass=guard.Guarded):
         return got if self._sharing.salt == salt else [False] * len(keys)
 
     def _put(self, name: str, keys: list[str], host_indices, extra_info) -> list[bool]:
-        if not (usable := self._usable(name, keys, self._options.max_save_seconds)):
+        if (pool := self._pools.get(str(name))) is None or not keys:
             return [False] * len(keys)
-        pool, salt = usable
+        namespace = pool.usable(self._options.max_save_seconds)
+        if (salt := self._salt()) is None:
+            return [False] * len(keys)
         if self._sharing.has_foreign_pages:
-            if self._counts_tokens(pool):
+            if namespace is not None and self._counts_tokens(pool):
                 tokens = len(keys) * self.mem_pool_host.page_size
-                pool.namespace.report_prompt(None, blocks=0, own=0, unvouched_tokens=tokens)
+                namespace.report_prompt(None, blocks=0, own=0, unvouched_tokens=tokens)
             return [False] * len(keys)
-        before = extra_info.prefix_keys if extra_info else None
+        before = (extra_info.prefix_keys if extra_info else None) or ()
+        salted = [key_of(key) + salt for key in keys]
+        first = Page(salted[0], key_of(before[-1]) + salt if before else None, len(before), salt)
         call = self._call(self._options.max_save_seconds, extra_info)
+        stored, failure = pool.put(salted, host_indices, first.parent, first.position, self._durability(salt), call)
+        if failure is not None:
+            self._leave_holes(pool, keys, host_indices, first, failure)
+        return stored
+
+    def _leave_holes(self, pool: Pool, keys: list[str], host_indices, first: Page, failure: Failure) -> None:
+        page_tokens, failed = self.mem_pool_host.page_size, list(failure.parts)
+        if pool.name == PoolName.KV.value and (rest := rest_of_backup(keys, page_tokens)):
+            failed += range(len(keys), len(keys) + len(rest[0]))
+            keys, host_indices = [*keys, *rest[0]], torch.cat([host_indices, rest[1]])
+        chain = [first.parent, *(key_of(key) + first.salt for key in keys)]
+        places = list(pool.addresses_of(host_indices, len(keys)))
+        tokens = page_tokens if self._counts_tokens(pool) else 0
+        offers = (Offer(Page(chain[n + 1], chain[n], first.position + n, first.salt), *places[n], tokens) for n in failed)
+        self._late_saves.add(pool, offers, failure)
+
+    def _save_late(self, pool: Pool, pages: list[Page], copies: list[bytearray]) -> Failure | None:
+        for run in runs_of(pages):
+            first = pages[run.start]
+            # After new weights or a clear, the pages from before are suspect.
+            if first.salt != self._salt() or self._sharing.has_foreign_pages:
+                continue
+            keys, durability = [pages[n].key for n in run], self._durability(first.salt)
+            call = self._call(self._options.max_save_seconds, None)
+            failure = pool.put_copies(keys, copies[run.start : run.stop], first.parent, first.position, durability, call)
+            if failure is not None:
+                return failure._replace(parts=[*(run[n] for n in failure.parts), *range(run.stop, len(pages))])
+        return None
+
+    def _durability(self, salt: bytes) -> str:
         # No process can find salted pages after the end of this one.
-        durability = "cached" if salt else self._options.durability
-        return pool.put([key_of(key) + salt for key in keys], host_indices, before, salt, durability, call)
+        return "cached" if salt else self._options.durability
 
     def _counts_tokens(self, pool: Pool) -> bool:
         """Every pool of every rank asks for the same tokens, which must count once in the server's statistics."""
@@ -346,6 +386,7 @@ class KVKeepStorage(HiCacheStorage, metaclass=guard.Guarded):
     def close(self) -> None:
         """Releases all leases and closes the connections. Later calls are misses."""
         pools, self._pools = self._pools, {}
+        self._late_saves.close()
         for pool in pools.values():
             pool.close()
 
@@ -359,8 +400,12 @@ class KVKeepStorage(HiCacheStorage, metaclass=guard.Guarded):
         return sum(len(pool.leases) for pool in self._pools.values())
 
     def describe(self) -> dict[str, Any]:
-        """Returns the state of the namespace of each pool, with its `comparisons` and `mismatches`, and the engine's `resets`."""
-        return {name: pool.describe() | {"resets": self._sharing.resets} for name, pool in self._pools.items()}
+        """Returns the state of the namespace of each pool, with its `comparisons`, its `mismatches` and the `holes` that wait for a
+        late save, and the engine's `resets`."""
+        return {
+            name: pool.describe() | {"holes": self._late_saves.waiting(pool), "resets": self._sharing.resets}
+            for name, pool in self._pools.items()
+        }
 
     # The old interface, which copies pages in another byte order. "interface_v1" disables it, so it finds and stores nothing.
 

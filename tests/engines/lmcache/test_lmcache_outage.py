@@ -1,5 +1,6 @@
 """Objects that LMCache has offered in vain are saved later, with the bytes of their offer or not at all."""
 
+import contextlib
 import functools
 import os
 
@@ -161,6 +162,21 @@ def test_the_buffer_is_bounded_and_has_room_again_after_the_outage(server, made,
         assert load(adapter, keys, into) == [True, True, False]
         assert same(into[:2], [memory(0), memory(1)])
         eventually(lambda: server.status()["benefit"]["hole_tokens"] == {"outage": CHUNK})
+
+
+@pytest.mark.parametrize("gets_room", [True, False])
+def test_an_object_that_a_full_server_has_refused_is_tried_again(tmp_path, made, monkeypatch, gets_room):  # noqa: F811
+    monkeypatch.setattr("kvkeep.connectors.late_saves.PAUSES", (0.1,) * (10_000 if gets_room else 3))
+    with contextlib.closing(Server(tmp_path / "small", dram="256MiB", nvme="64MiB").start()) as small:
+        adapter, durable = made(at=small, durability="durable", allow_delete=True, **PATIENT), object_keys(1)
+        stored(adapter, durable, [memory(1)])
+        while store(adapter, keys := object_keys(1), [memory(1)]).is_successful():
+            durable += keys
+        if gets_room:
+            adapter.delete(durable)
+        wait_until_filled(adapter)
+        assert lookup(adapter, keys) == [gets_room]
+        eventually(lambda: small.status()["benefit"]["hole_tokens"] == ({} if gets_room else {"refused": CHUNK}))
 
 
 def test_an_object_that_is_offered_twice_is_saved_once(server, made):  # noqa: F811

@@ -1,5 +1,6 @@
 """Each identity gets a namespace of its own, and the same one again."""
 
+import contextlib
 import logging
 import os
 import subprocess
@@ -185,6 +186,26 @@ def test_weights_that_cannot_be_read_for_a_while_are_shared_afterwards(engines, 
     weights.is_readable = True
     eventually(lambda: bound.usable is not None and bound.problem is None)
     assert found(fill(bound.usable)) == 2 and not bound.has_given_up
+
+
+def test_a_private_server_that_fails_is_started_less_and_less_often_and_then_used(tmp_path, monkeypatch):
+    class Impatient(Binding):
+        def _lost(self, why):
+            pauses.append(super()._lost(why))
+            if len(pauses) == 7:
+                (tmp_path / "mended").touch()
+            return 0
+
+    pauses = []
+    program = tmp_path / "kvkeepd"
+    program.write_text(f'#!/bin/sh\ntest -e {tmp_path}/mended && exec {os.environ["KVKEEP_KVKEEPD"]} "$@"\n')
+    program.chmod(0o755)
+    monkeypatch.setenv("KVKEEP_KVKEEPD", str(program))
+    client = kvkeep.Client(f"local:{tmp_path}/data?dram=64MiB&nvme=off&idle=2")
+    bound = Impatient(client, "private", layout(), Identity(digest_of(1), (Named("v1"),)), log, former_id=lambda: None)
+    with contextlib.closing(bound):
+        assert bound.wait(120) is not None, bound.problem
+    assert pauses[:7] == [0.1, 0.2, 0.4, 0.8, 1.6, 3.2, 5.0]
 
 
 def test_a_server_that_starts_later_is_named_and_then_used(own, caplog):

@@ -24,6 +24,8 @@ _WAIT = 2.0
 """Seconds that each attempt waits for the server."""
 _LOST = ("unreachable", "late", "restart")
 _LOST_PAUSE = 0.1
+_MAX_START_PAUSE = 5.0
+"""Each attempt to reach a private server starts a program, so the pause doubles up to this number of seconds."""
 _REFUSED_PAUSE = 1.0
 _CHECK_EVERY = 5.0
 """Seconds between two checks that the namespace still belongs to this engine."""
@@ -100,6 +102,7 @@ class Binding:
         self._is_stopped = False
         self._is_refused = False
         self._warned_at = 0.0
+        self._lost_pause = _LOST_PAUSE
         self._start()
 
     @property
@@ -239,6 +242,7 @@ class Binding:
         self.is_ready = True
         self.problem = None
         self._warned_at = 0.0
+        self._lost_pause = _LOST_PAUSE
         self._is_refused = False
         self._decided.set()
         return _CHECK_EVERY
@@ -265,7 +269,10 @@ class Binding:
                 f"kvkeep: no KVKeep server at {self.client.public_endpoint}: prompts are computed without external cache; "
                 f"retrying ({why})",
             )
-        return _LOST_PAUSE
+        pause = self._lost_pause
+        if self.client.endpoint.startswith("local:"):
+            self._lost_pause = min(2 * pause, _MAX_START_PAUSE)
+        return pause
 
     def _refused(self, why: str) -> float:
         self._is_refused = True

@@ -78,6 +78,9 @@ def _end_marked(mark: str) -> None:
 
 
 def _marked(mark: str) -> set[int]:
+    if os.path.realpath("/proc/self") != f"/proc/{os.getpid()}":
+        # /proc belongs to another PID namespace, whose ids name different processes here.
+        return set()
     found = set()
     entry = f"{mark}=1".encode()
     for process in filter(str.isdigit, os.listdir("/proc")):

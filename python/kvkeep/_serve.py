@@ -10,6 +10,7 @@ import re
 import shlex
 import subprocess
 import sys
+import threading
 import time
 import urllib.parse
 from collections.abc import Sequence
@@ -333,11 +334,28 @@ def _set_field(fields: dict[str, Any], path: list[str], text: str) -> None:
         fields[name] = json.loads(text)
 
 
+def _reach(client: _native.Client, seconds: float) -> None:
+    """Python handles no Ctrl-C during a native call, so this one, which can take minutes, gets a thread of its own."""
+    errors: list[_native.Error] = []
+
+    def call() -> None:
+        try:
+            client.namespaces(timeout=seconds)
+        except _native.Error as e:
+            errors.append(e)
+
+    thread = threading.Thread(target=call, daemon=True)
+    thread.start()
+    thread.join()
+    if errors:
+        raise errors[0]
+
+
 def start_server(client: _native.Client, flags: argparse.Namespace) -> str:
     """Starts a private server, and describes the tiers. The engine does not need a server of others at its start."""
     is_private = client.endpoint.startswith("local:")
     try:
-        client.namespaces(timeout=_START_SECONDS if is_private else 2.0)
+        _reach(client, _START_SECONDS if is_private else 2.0)
     except _native.Error as e:
         asked_sessions = _asked_sessions(flags)
         if is_private and (asked_sessions or _names_server(flags)):

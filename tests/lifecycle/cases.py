@@ -131,7 +131,7 @@ def _pod(rng: random.Random, kind: str) -> Case:
     )
     match kind:
         case "small /dev/shm":
-            return replace(case, dram=None, shm=rng.choice([64, 64, 256, 320, 384, 512]) * MIB)
+            return replace(case, dram=None, shm=rng.choice([64, 256, 384, 400, 448, 512]) * MIB)
         case "memory limit":
             return replace(case, dram=None, shm=16 * GIB, memory=rng.choice([3, 4]) * GIB)
         case "full disk":

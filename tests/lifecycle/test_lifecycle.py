@@ -42,3 +42,10 @@ def test_the_rules_notice_an_answer_that_a_stop_has_cut(runner):
     drained = Case((Life(Event("answering", "command", "SIGTERM", 0.3)),), drain=LONG_DRAIN)
     cut = replace(drained, drain=0, lives=(Life(Event("answering", "command", "SIGTERM", math.inf)),))
     assert broken_by(drained, runner.alone(cut), runner.alone(drained)) == ["loses an answer"]
+
+
+@pytest.mark.parametrize("conversations", [False, True])
+def test_ctrl_c_ends_a_command_whose_server_is_still_starting(runner, conversations):
+    case = Case((Life(Event("launching", "command", "SIGINT", math.inf)),), conversations=conversations)
+    verdict = runner.judge(f"ctrl-c-{conversations}", case)
+    assert verdict.outcomes[0].is_struck and not verdict.broken, verdict.report

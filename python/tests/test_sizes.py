@@ -230,6 +230,13 @@ def test_serve_leaves_a_tiny_dev_shm_to_the_engine(pod, serve):
     assert pod.free_mib() == 256
 
 
+def test_the_files_of_a_killed_engine_do_not_keep_the_smallest_pod_from_starting(pod, serve):
+    pod.mount("/dev/shm", "remount,size=384m")
+    pod.inside("/dev/shm/psm_left").write_bytes(bytes(MIB))
+    code, said = serve()
+    assert code == 0 and "64 MiB of dram" in said, said
+
+
 def test_the_cache_of_vllm_on_a_cpu_fits_the_memory_limit(pod, serve, tmp_path):
     pod.limit_memory(2 * GIB)
     code, said = serve("--endpoint", f"unix:{tmp_path}/none")

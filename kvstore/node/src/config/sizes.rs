@@ -21,6 +21,8 @@ const MIB: u64 = 1 << 20;
 const MAX_NVME_BYTES_DEFAULT: u64 = 64 << 30;
 /// Largest default of `dram.ready_bytes` if nobody has set memory aside for the server.
 const MAX_READY_BYTES_UNASKED: u64 = 1 << 30;
+/// How much of an engine's room the files of killed engines may take before an embedded server is refused.
+const LEFTOVER_BYTES: u64 = 64 << 20;
 /// The file in the data folder that holds the [`AcceptedSizes`].
 const ACCEPTED_FILE: &str = "sizes";
 
@@ -177,16 +179,19 @@ impl Config {
 
     fn default_dram_misfit(&self, is_embedded: bool) -> Result<Option<Error>> {
         let space = self.dram_space()?;
+        let needed = MIN_DRAM_BYTES + ENGINE_SHARED_BYTES;
+        let is_small = space
+            .shared_room()
+            .is_some_and(|room| room + LEFTOVER_BYTES < needed || space.file_system.size < Some(needed));
         // A default above the minimum either fits, or is needed for stored durable parts.
-        let is_in_the_way =
-            is_embedded && self.dram.bytes.0 == MIN_DRAM_BYTES && !space.leaves_room_for_engine(self.dram.bytes);
+        let is_in_the_way = is_embedded && self.dram.bytes.0 == MIN_DRAM_BYTES && is_small;
         Ok(is_in_the_way.then(|| {
             let message = "dram.dir is too small for both the DRAM tier and the engine: enlarge it (in a container, with \
                            --shm-size or the sizeLimit of its emptyDir), or set the size of the tier yourself";
             Error::new(ErrorKind::Config, message)
                 .with("dram.dir", self.dram.dir.display())
                 .with("free", ByteSize(space.room().unwrap_or(0)).rounded())
-                .with("needed", ByteSize(MIN_DRAM_BYTES + ENGINE_SHARED_BYTES))
+                .with("needed", ByteSize(needed))
         }))
     }
 
@@ -249,8 +254,9 @@ impl Config {
         };
         let usable: u64 = sizes.iter().map(|size| size.saturating_sub(self.nvme.keep_free_bytes.0)).sum();
         let former = self.former_segments().map_or(0, |folder| machine::folder_bytes(&folder));
+        let (_, own) = self.nvme_space()?;
         // The start itself reports a drive that is missing.
-        if self.nvme.bytes.0 <= usable + former || !self.nvme.dirs.iter().all(|dir| dir.is_dir()) {
+        if self.nvme.bytes.0 <= own.max(usable + former) || !self.nvme.dirs.iter().all(|dir| dir.is_dir()) {
             return Ok(());
         }
         let message = "nvme.bytes and nvme.keep_free_bytes together exceed the disk: lower them, or use a larger disk";

@@ -58,9 +58,9 @@ def memory_limit() -> int:
     groups = {Path("/")}
     with contextlib.suppress(OSError):
         for line in Path("/proc/self/cgroup").read_text().splitlines():
-            _, controllers, group = line.split(":", 2)
+            _, controllers, own = line.split(":", 2)
             if not controllers or "memory" in controllers.split(","):
-                groups |= {Path(group), *Path(group).parents}
+                groups |= {Path(own), *Path(own).parents}
     for group, pattern in itertools.product(groups, _CGROUP_LIMITS):
         with contextlib.suppress(OSError, ValueError):
             limits.append(int(Path(pattern.format(group)).read_text()))

@@ -2,7 +2,8 @@
 
 - The API server binds its port first, and listens once the core is ready. A core that ends before that is an error, and one that
   ends later makes it exit with 0. It answers a signal by giving the core `--shutdown-timeout` seconds, and then kills both others.
-- The core needs free space in /dev/shm if it has a worker. It ends with the worker, but does not notice the API server's death.
+- With a worker, the core needs free space in /dev/shm, where a kill leaves a small file. It ends with the worker, but does not notice
+  the API server's death.
 - The worker notices the core's death only after it has loaded the model.
 """
 
@@ -22,6 +23,7 @@ from .client import PROMPT, TOKENS
 from .gates import pass_through
 
 SHM_BYTES = 240 << 20
+QUEUE_BYTES = 100 << 10
 ABORT_SECONDS = 0.2
 """How long a core may take to end after a failed start. vLLM allows 5 s."""
 STOPS = (signal.SIGTERM, signal.SIGINT)
@@ -110,6 +112,11 @@ def run_core(flags, api, listener):
         worker = start_worker(api)
     with contextlib.ExitStack() as cleanup:
         workers = [cleanup.enter_context(worker)] if worker else []
+        if worker:
+            queue = f"/dev/shm/psm_{os.urandom(4).hex()}"
+            with open(queue, "wb") as file:
+                file.write(bytes(QUEUE_BYTES))
+            cleanup.callback(os.unlink, queue)
         connector = None
         if flags.kv_transfer_config.get("kv_connector") == "KVKeepConnector":
             connector = Connector(flags.kv_transfer_config["kv_connector_extra_config"])

@@ -8,7 +8,7 @@ import pytest
 from testbed import seeds
 
 from lifecycle import engines, rules
-from lifecycle.cases import KINDS, LONG_DRAIN, Case, Event, Life, draw
+from lifecycle.cases import KINDS, LONG_DRAIN, MIB, Case, Event, Life, draw
 from lifecycle.runner import Runner, can_isolate
 
 pytestmark = pytest.mark.skipif(not can_isolate(), reason="no right to create namespaces")
@@ -49,3 +49,10 @@ def test_ctrl_c_ends_a_command_whose_server_is_still_starting(runner, conversati
     case = Case((Life(Event("launching", "command", "SIGINT", math.inf)),), conversations=conversations)
     verdict = runner.judge(f"ctrl-c-{conversations}", case)
     assert verdict.outcomes[0].is_struck and not verdict.broken, verdict.report
+
+
+def test_the_smallest_dev_shm_is_still_accepted_with_the_files_of_a_killed_engine(runner):
+    crash = Life(Event("serving", "everything", "SIGKILL", math.inf))
+    verdict = runner.judge("smallest-shm", Case((crash, Life()), shm=384 * MIB, dram=None, sessions="durable"))
+    assert not verdict.broken, verdict.report
+    assert [outcome.caches for outcome in verdict.outcomes] == [["on"], ["on"]]

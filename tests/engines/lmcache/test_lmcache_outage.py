@@ -223,4 +223,6 @@ def test_the_probe_of_an_outage_decides_on_the_objects_behind_it(server, made, d
         store(adapter, keys, values(3))
         assert holes_of(adapter) == 2
     wait_until_filled(adapter)
-    assert lookup(made(**PATIENT), keys) == [not differs]
+    second = made(**PATIENT)
+    stored(second, key(PROBE), values(1))
+    assert lookup(second, keys) == [not differs]

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use kvkeep_cluster::membership::removal::Removal;
 use kvkeep_cluster::membership::{self, MemberLog as _, is_removed};
+use kvkeep_cluster::sessions::OtherNodes as _;
 use kvkeep_core::session::{Session, SessionName};
 use kvkeep_core::{Error, ErrorKind, MemberId, Result};
 use kvkeep_proto::v1;
@@ -77,6 +78,6 @@ impl MembersApi {
     ) -> Result<Removal<'_, Membership, impl Fn(&SessionName, &Session) -> bool + Sync>> {
         let needs_durability =
             |name: &SessionName, session: &Session| self.sessions.checks.needs_durability(name, session);
-        Ok(Removal { log: self.membership()?, node, copies: self.sessions.replicas.copies(), needs_durability })
+        Ok(Removal { log: self.membership()?, node, copies: self.sessions.replicas.wanted_copies(), needs_durability })
     }
 }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kvkeep_cluster::sessions::OtherNodes as _;
 use kvkeep_cluster::sessions::append::{Edit, NewBlocks, append};
 use kvkeep_core::session::text::AppendedTokens;
 use kvkeep_core::session::{Session, SessionName, SessionOutcome};
@@ -117,7 +118,7 @@ impl Sessions {
         {
             self.hints.apply_priority(name, &session, *from_block).await;
         }
-        let (copies, wanted_copies) = (copies.into(), self.replicas.copies() as u32);
+        let (copies, wanted_copies) = (copies.into(), self.replicas.wanted_copies() as u32);
         let repeated = repeated || is_repeated;
         let reply = v1::AppendSessionReply { blocks, tokens, repeated, copies, wanted_copies, ..Default::default() };
         Ok(AppendResult { reply, edited })

@@ -246,7 +246,7 @@ impl SessionChecks {
     /// Counts the copies of all sessions, in the state of this self.
     async fn count(&self) -> SessionCopies {
         let members = self.replicas.members();
-        let mut copies = SessionCopies::new(&members, self.replicas.copies());
+        let mut copies = SessionCopies::new(&members, self.replicas.wanted_copies());
         let mut removals = self.replicas.removed_blocks.reader();
         let mut from = Bound::Unbounded;
         while let Some(page) = self.group.stored_page(&mut from) {
@@ -385,8 +385,11 @@ impl SessionChecks {
     /// Finds out whether too few nodes can take a copy of an append.
     fn lack_of_room(&self) -> Option<LackOfRoom> {
         let members = self.replicas.members();
-        let required =
-            if self.replicas.accepts_fewer_copies() { 1 } else { members.required_copies(self.replicas.copies(), &[]) };
+        let required = if self.replicas.accepts_fewer_copies() {
+            1
+        } else {
+            members.required_copies(self.replicas.wanted_copies(), &[])
+        };
         let answering = || members.0.iter().filter(|member| member.answers && !member.status.no_disk);
         // A drained node reports no free space, but takes a copy if no other node can.
         let with_room = answering().filter(|member| member.has_room() || member.leaves).count();
@@ -412,7 +415,7 @@ impl SessionChecks {
 
     /// Names the first node with another `cluster.copies`, which is normal while a rolling restart changes it.
     fn differing_setting(&self) -> Option<v1::Problem> {
-        let own = self.replicas.copies();
+        let own = self.replicas.wanted_copies();
         let settings = self.replicas.members().0.into_iter().map(|member| (member.node, member.status.copies as usize));
         let (node, copies) = settings.filter(|(_, copies)| ![0, own].contains(copies)).min()?;
         Some(problem(

@@ -103,11 +103,6 @@ impl Replicas {
         }
     }
 
-    /// Number of nodes that must have the durable blocks of a session.
-    pub(crate) fn copies(&self) -> usize {
-        self.remote.as_ref().map_or(1, |_| self.config.copies as usize)
-    }
-
     /// Whether this node, or another member of its cluster, has an NVMe tier for sessions.
     pub(crate) fn has_disks(&self) -> bool {
         self.blocks.has_nvme() || self.members().with_disks().next().is_some()
@@ -335,7 +330,7 @@ impl LocalBlocks for Replicas {
 
 impl OtherNodes for Replicas {
     fn wanted_copies(&self) -> usize {
-        self.copies()
+        self.remote.as_ref().map_or(1, |_| self.config.copies as usize)
     }
 
     fn accepts_fewer_copies(&self) -> bool {

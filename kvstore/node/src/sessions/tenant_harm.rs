@@ -55,7 +55,7 @@ pub(super) fn further_losses(replicas: &Replicas) -> Option<v1::Problem> {
     let mut reader = replicas.removed_blocks.reader();
     let mut lacks_more = |name: &SessionName, session: &Session| {
         // Further replicas are temporary, and nothing completes them.
-        let kept = members.kept(&session.replicas, replicas.copies(), leaves);
+        let kept = members.kept(&session.replicas, replicas.wanted_copies(), leaves);
         let removed = reader.removed(name.namespace);
         let has_blocks = || session.manifest.iter().all(|digest| removed.contains(&digest) || replicas.keeps(&digest));
         kept.iter().any(|replica| replica.node == replicas.member() && !replica.is_complete())

@@ -13,16 +13,18 @@
 //! | environment variable | meaning |
 //! |---|---|
 //! | `FAKE_CUDA_REPORT=FILE` | At exit, the driver appends a JSON object with calls, copied bytes, copies of unregistered memory, and leaks |
-//! | `FAKE_CUDA_FAIL=function:n:code,...` | The n-th call of a function fails with this code, or with 0 silently does nothing. The function `copy` is a copy on its stream |
+//! | `FAKE_CUDA_FAIL=function:n:code,...` | The n-th call of a function, or with `*` every call, fails with this code, or with 0 silently does nothing. The function `copy` is a copy on its stream |
 //! | `FAKE_CUDA_DELAY_US=200` | The longest pause before a copy |
 //! | `FAKE_CUDA_VERSION=13000` | The version that the driver reports |
 //! | `FAKE_CUDA_MAX_PITCH=2147483647`, `FAKE_CUDA_INTEGRATED=0`, `FAKE_CUDA_READ_ONLY=1`, `FAKE_CUDA_HOST_POINTER=1` | The device attributes 11, 18, 113 and 91 |
 //! | `FAKE_CUDA_SEED=1` | The seed of the pauses |
 //! | `FAKE_CUDA_MBPS=0` | The speed of copies between host and device, in MB/s. 0 is the speed of the memory |
+//! | `FAKE_CUDA_PIN_MS_PER_GB=100` | The time that registering or unregistering host memory takes. Copies, launches and events wait meanwhile |
+//! | `FAKE_CUDA_LOCK=FILE` | That time holds up all processes with this file, as those of one host. Without it, only this process |
 //! | `FAKE_CUDA_JOURNAL=FILE` | The driver lists copies to shared memory that have not ended in this file, see [`journal`] |
 //! | `FAKE_CUDA_DEVICES=1`, `FAKE_CUDA_MEM=8589934592` | The number of devices, and the bytes of each |
 //!
-//! The times of this driver say nothing about a GPU. It imitates only KVKeep's own kernel, and its default stream does not wait for other streams.
+//! The other times of this driver say nothing about a GPU. It imitates only KVKeep's own kernel, and its default stream does not wait for other streams.
 
 #![allow(non_snake_case, reason = "the functions have the names of the CUDA driver")]
 #![allow(
@@ -31,6 +33,7 @@
     reason = "the CUDA driver defines what each function needs"
 )]
 
+mod costs;
 pub mod journal;
 mod kernel;
 mod memory;
@@ -65,6 +68,9 @@ const CAPTURE_UNSUPPORTED: c_int = 900;
 /// After one of these errors, a GPU accepts no call any more.
 const PERMANENT_ERRORS: [c_int; 13] = [226, 700, 702, 710, 714, 715, 716, 717, 718, 719, 721, 810, 911];
 
+/// In place of the number of a call that fails.
+const EVERY_CALL: u64 = u64::MAX;
+
 /// The context of device 0. The others follow.
 const FIRST_CONTEXT: usize = 0xc0de_0000;
 
@@ -89,7 +95,8 @@ pub(crate) struct Driver {
 pub(crate) static DRIVER: LazyLock<Driver> = LazyLock::new(|| {
     let parse = |failure: &str| {
         let mut fields = failure.split(':');
-        Some((fields.next()?.to_owned(), fields.next()?.parse().ok()?, fields.next()?.parse().ok()?))
+        let (function, nth, code) = (fields.next()?, fields.next()?, fields.next()?);
+        Some((function.to_owned(), if nth == "*" { EVERY_CALL } else { nth.parse().ok()? }, code.parse().ok()?))
     };
     let failures = std::env::var("FAKE_CUDA_FAIL").unwrap_or_default().split(',').filter_map(parse).collect();
     Driver {
@@ -120,6 +127,9 @@ pub(crate) fn env(name: &str, default: u64) -> u64 {
 /// The error code if a test wants this call to fail.
 pub(crate) fn planned_failure(name: &str) -> Option<c_int> {
     let mut failures = DRIVER.failures.lock();
+    if let Some((.., code)) = failures.iter().find(|(function, left, _)| function == name && *left == EVERY_CALL) {
+        return Some(*code);
+    }
     let due = failures.iter_mut().position(|(function, left, _)| {
         let is_meant = function == name;
         *left = left.saturating_sub(u64::from(is_meant));
@@ -160,6 +170,9 @@ const UNSAFE_DURING_CAPTURE: [&str; 9] = [
     "cuStreamSynchronize",
 ];
 
+/// The functions with these beginnings submit work, for which they need the lock of [`costs`].
+const SUBMITTING: [&str; 4] = ["cuMemcpy", "cuMemset", "cuLaunchKernel", "cuEventRecord"];
+
 /// Runs at the start of every driver function.
 pub(crate) fn enter(name: &'static str) -> CudaResult {
     *DRIVER.calls.lock().entry(name).or_default() += 1;
@@ -177,6 +190,9 @@ pub(crate) fn enter(name: &'static str) -> CudaResult {
     }
     if UNSAFE_DURING_CAPTURE.contains(&name) && DRIVER.is_capturing.load(SeqCst) && CAPTURE_MODE.get() == 0 {
         return Err(CAPTURE_UNSUPPORTED);
+    }
+    if SUBMITTING.iter().any(|start| name.starts_with(start)) {
+        costs::wait_for_lock();
     }
     permanent_error()
 }

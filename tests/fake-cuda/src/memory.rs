@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 
 use crate::{
     ALREADY_REGISTERED, CudaResult, INVALID_VALUE, NOT_REGISTERED, NOT_SUPPORTED, OUT_OF_MEMORY, READ_ONLY_SUPPORTED,
-    api, attribute, env, need_context, stream,
+    api, attribute, costs, env, need_context, stream,
 };
 
 /// The page size of a GPU.
@@ -233,7 +233,7 @@ api! {
         if at == 0 || bytes == 0 || flags > 0xf { return Err(INVALID_VALUE); }
         let is_writable = flags & READ_ONLY == 0;
         if !is_writable && attribute(READ_ONLY_SUPPORTED)? == 0 { return Err(NOT_SUPPORTED); }
-        populate(at, bytes, is_writable)?;
+        costs::charged(bytes, || populate(at, bytes, is_writable))?;
         let mut addresses = ADDRESSES.lock();
         if addresses.host.range(..at + bytes).next_back().is_some_and(|(start, (len, _))| start + len > at) {
             return Err(ALREADY_REGISTERED);
@@ -244,7 +244,8 @@ api! {
     }
     cuMemHostUnregister(at: usize) {
         need_context()?;
-        ADDRESSES.lock().host.remove(&at).map(|_| ()).ok_or(NOT_REGISTERED)
+        let bytes = fake_cuda_registered_bytes(at);
+        costs::charged(bytes, || ADDRESSES.lock().host.remove(&at).map(|_| ()).ok_or(NOT_REGISTERED))
     }
 
     // Memory that processes share. These functions need no context, except `cuMemSetAccess`.

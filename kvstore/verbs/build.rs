@@ -32,10 +32,18 @@ mod rdma_core {
             .expect("RDMA needs rdma-core 32 or newer: install libibverbs-dev or rdma-core-devel")
             .write_to_file(out.join("verbs.rs"))
             .expect("OUT_DIR is writable");
+        println!("cargo:rustc-env=RDMA_LIBRARY={}", describe(folder.as_deref()));
         match folder {
             Some(folder) => link_statically(&folder.join("lib")),
             None => println!("cargo:rustc-link-lib=ibverbs"),
         }
+    }
+
+    fn describe(folder: Option<&Path>) -> String {
+        let Some(folder) = folder else { return "the system's rdma-core".to_owned() };
+        let versions = fs::read_to_string(folder.join("versions")).unwrap_or_default();
+        let version = versions.lines().find_map(|line| line.strip_prefix("rdma-core="));
+        format!("rdma-core {}", version.unwrap_or("of an unknown version"))
     }
 
     fn link_statically(folder: &Path) {

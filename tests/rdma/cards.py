@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 MTU = 4200
+REMOVAL_SECONDS = 60
 
 
 def run(command: str) -> None:
@@ -32,7 +33,14 @@ class Card:
         # Soft-RoCE knows only one network namespace, in which packets would bypass the cable without this rule.
         run(f"{self._ip} rule add priority 1 from {self.address} iif lo table {self.table}")
         self.up()
+        self.add()
+
+    def add(self) -> None:
         run(f"rdma link add {self.name} type rxe netdev {self.interface}")
+
+    def remove(self) -> None:
+        """Like the unloading of a driver, this waits until the node has closed the card."""
+        subprocess.run(["rdma", "link", "delete", self.name], check=True, timeout=REMOVAL_SECONDS)
 
     def up(self) -> None:
         run(f"ip link set {self.interface} up")

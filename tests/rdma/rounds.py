@@ -45,6 +45,17 @@ class Round:
         time.sleep(self.draw.random())
         card.up()
 
+    def holders_card_is_reset(self) -> None:
+        self._reset(self.holder)
+
+    def readers_card_is_reset(self) -> None:
+        self._reset(self.reader)
+
+    def _reset(self, server: Server) -> None:
+        card = self.draw.choice(server.cards)
+        card.remove()
+        self.repairs.append(card.add)
+
     def _kill(self, server: Server) -> None:
         self.draw.choice([server.node.kill, server.node.lose_memory])()
         self.killed = server
@@ -101,6 +112,8 @@ FAULTS = [
     Round.holder_is_killed,
     Round.all_links_go_down,
     Round.reader_is_killed,
+    Round.holders_card_is_reset,
+    Round.readers_card_is_reset,
 ]
 
 

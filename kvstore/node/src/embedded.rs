@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use kvkeep_core::{Handle, MemberId, PartId};
-use kvkeep_rdma::Card;
+use kvkeep_rdma::{Card, CardOptions};
 use kvkeep_store::Caller;
 use kvkeep_store::get::Fetched;
 use tokio::task::JoinHandle;
@@ -24,8 +24,11 @@ pub struct EmbeddedNode {
 }
 
 impl EmbeddedNode {
-    /// Starts a node with a resolved configuration, in which `cards` stand for `rdma.devices`.
-    pub async fn start(config: Config, cards: Vec<Card>) -> anyhow::Result<Self> {
+    /// Starts a node with a resolved configuration, whose `rdma.devices` are opened with `open_card`.
+    pub async fn start(
+        config: Config,
+        open_card: impl Fn(&CardOptions) -> kvkeep_rdma::Result<Card> + Send + Sync + 'static,
+    ) -> anyhow::Result<Self> {
         let stop = CancellationToken::new();
         let instances = Instances::new(config.listen.max_connections, config.instance_grace());
         let cluster = Cluster::new(&config, stop.clone())?;
@@ -37,7 +40,7 @@ impl EmbeddedNode {
         let (node, background) =
             tokio::task::spawn_blocking(move || Node::open_member(config, instances, cluster)).await??;
         if let Some(cluster) = &node.api.cluster {
-            cluster.remote.links.cards.substitute(cards);
+            cluster.remote.links.cards.substitute(Box::new(open_card));
         }
         node.start(background);
         let serving = crate::tasks::spawn(starting.open(Arc::clone(&node)).await?.serve());

@@ -22,7 +22,7 @@ impl Card {
     /// Opens a real device, even if its port is down.
     pub fn open(options: &CardOptions) -> Result<Self> {
         options.validate()?;
-        let Some(open) = DRIVER.get() else {
+        let Some((_, open)) = DRIVER.get() else {
             let remedy = "Install a package of `make dist`, or build it with `make build RDMA=1`. To use TCP, remove \
                 `rdma.devices` (--rdma-devices)";
             let cause = format!("this kvkeepd was built without RDMA, and {}", describe_cards(Path::new(CARDS_FOLDER)));
@@ -43,7 +43,14 @@ impl Card {
 
     /// The current address and MTU, or why the port cannot be used.
     pub fn port(&self) -> Result<PortInfo> {
-        self.device.port()
+        let port = self.device.port();
+        if self.is_reset() { Err(Error::reset(&self.name)) } else { port }
+    }
+
+    /// Whether a reset or a removal has ended this handle, with its registrations and queue pairs. All of them must then be dropped,
+    /// because some drivers wait for that before they offer the card again. This does not block.
+    pub fn is_reset(&self) -> bool {
+        self.device.is_reset()
     }
 
     /// Registers memory, which counts as locked once for each card.

@@ -14,11 +14,16 @@ pub type MemoryOwner = Arc<dyn Any + Send + Sync>;
 /// Receives the result of a read. It owns the buffer, its registration and the queue pair.
 pub type OnCompletion = Box<dyn FnOnce(Result<()>) + Send>;
 
-pub(crate) static DRIVER: OnceLock<OpenDevice> = OnceLock::new();
+pub(crate) static DRIVER: OnceLock<(&str, OpenDevice)> = OnceLock::new();
 
 /// Sets the driver of this process, unless it has one. Since `main` does this, no library depends on rdma-core.
-pub fn install(driver: OpenDevice) {
-    DRIVER.get_or_init(|| driver);
+pub fn install(library: &'static str, driver: OpenDevice) {
+    DRIVER.get_or_init(|| (library, driver));
+}
+
+/// The name and version of the library behind the driver, if one is installed.
+pub fn library() -> Option<&'static str> {
+    DRIVER.get().map(|(library, _)| *library)
 }
 
 /// Who can access registered memory.
@@ -56,6 +61,9 @@ pub struct WorkRequest {
 pub trait Device: Send + Sync {
     /// Looks up the current state.
     fn port(&self) -> Result<PortInfo>;
+
+    /// Whether the card was reset or removed since it was opened. This does not block, and never becomes false again.
+    fn is_reset(&self) -> bool;
 
     /// Registers memory. The region keeps `owner` until the card can no longer access it.
     ///

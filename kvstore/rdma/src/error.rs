@@ -16,7 +16,7 @@ pub enum ErrorKind {
     NoDevice,
     /// The port has no link.
     PortDown,
-    /// The port has no usable address, or none that suits the peer's.
+    /// The port lacks the partition or a usable address, or its address does not suit the peer's.
     Address,
     /// The port does not support the configured MTU.
     Mtu,
@@ -28,6 +28,8 @@ pub enum ErrorKind {
     Refused,
     /// The queue pair was aborted.
     Flushed,
+    /// The card was reset or removed, and must be opened again.
+    Reset,
     /// Any other failure of the card or its driver.
     Device,
 }
@@ -58,6 +60,12 @@ impl Error {
     pub fn port_down(card: &str) -> Self {
         let remedy = "Check the cable, and bring up the network interface that `rdma link` shows for it";
         Self::new(ErrorKind::PortDown, format!("the port of {card} is down"), remedy)
+    }
+
+    /// `card` was reset or removed while it was open.
+    pub fn reset(card: &str) -> Self {
+        let remedy = "The node opens it again as soon as it is back. `dmesg` shows the cause";
+        Self::new(ErrorKind::Reset, format!("{card} was reset or removed"), remedy)
     }
 
     /// The card has given up repeating a read.

@@ -30,6 +30,11 @@ impl Registration {
         self.range.start <= start.addr() && start.addr().checked_add(len).is_some_and(|end| end <= self.range.end)
     }
 
+    /// Whether it has ended with a [reset](crate::Card::is_reset) of its card.
+    pub fn is_reset(&self) -> bool {
+        self.device.is_reset()
+    }
+
     /// Where a peer can read these bytes, unless they are private or outside of it.
     pub fn locate(&self, start: *const u8, len: usize) -> Option<RemoteAddress> {
         let is_readable = self.exposure == Exposure::Readable && self.contains(start, len);

@@ -85,6 +85,11 @@ impl QueuePair {
         self.queue.fail(Error::flushed());
     }
 
+    /// Whether it has ended with a [reset](crate::Card::is_reset) of its card.
+    pub fn is_reset(&self) -> bool {
+        self.device.is_reset()
+    }
+
     /// What has broken the pair, if anything.
     pub fn failure(&self) -> Option<Error> {
         self.queue.state.lock().failure.clone()

@@ -1,8 +1,9 @@
-//! Chooses the address and the MTU of a port.
+//! Chooses the address and the MTU of a port, and when it repeats a lost packet.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
 use std::path::Path;
+use std::time::Duration;
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::host::{CARDS_FOLDER, describe_cards};
@@ -12,6 +13,12 @@ pub const MTUS: [u32; 5] = [256, 512, 1024, 2048, 4096];
 /// Room for the headers of RoCE v2 in the MTU of a network interface.
 const HEADER_BYTES: u32 = 104;
 const MAX_LISTED_ADDRESSES: usize = 8;
+/// A card repeats a packet after this time, multiplied by a power of two.
+pub const RETRY_UNIT: Duration = Duration::from_nanos(4096);
+/// 268 ms. With more, a patient reader would wait needlessly long for each lost packet.
+const MAX_RETRY_EXPONENT: u8 = 16;
+/// The first attempt and two retries.
+const ATTEMPTS_IN_TIME: u32 = 3;
 
 /// The settings of a card.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -24,6 +31,12 @@ pub struct CardOptions {
     pub mtu: Option<u32>,
     /// The traffic class of RoCE's IP packets, which is four times their DSCP.
     pub traffic_class: u8,
+    /// The service level, 0 to 15.
+    pub service_level: u8,
+    /// Index in the port's table of partition keys.
+    pub pkey_index: u16,
+    /// The shortest time after which the caller abandons a read, if it ever does.
+    pub read_timeout: Option<Duration>,
 }
 
 /// The kind of network.
@@ -96,6 +109,30 @@ impl CardOptions {
                 "Use a name such as mlx5_0, or mlx5_0:2 for its second port",
             )),
         }
+    }
+
+    /// The largest exponent for [`RETRY_UNIT`] with which two retries can be answered within `read_timeout`. A smaller one would let
+    /// the card give up while the caller still waits.
+    pub fn retry_exponent(&self) -> u8 {
+        let timeout = self.read_timeout.unwrap_or(Duration::MAX);
+        // To a card, 0 means that it never retries.
+        (1..=MAX_RETRY_EXPONENT).rfind(|exponent| RETRY_UNIT * (ATTEMPTS_IN_TIME << exponent) <= timeout).unwrap_or(1)
+    }
+
+    /// Fails unless `pkey_index` names a partition in the port's table of keys.
+    pub fn check_partition(&self, table: &[u16]) -> Result<()> {
+        // The top bit only tells full members from limited ones.
+        let partitions = || (0..=u16::MAX).zip(table).filter(|(_, key)| *key & 0x7fff != 0);
+        if partitions().any(|(index, _)| index == self.pkey_index) {
+            return Ok(());
+        }
+        let cause = format!("{} has no partition with index {}", self.name, self.pkey_index);
+        let listed = partitions().take(MAX_LISTED_ADDRESSES).map(|(index, key)| format!("{index} (key {key:#06x})"));
+        let mut remedy = "Add the port to the partition in the subnet manager".to_owned();
+        if partitions().next().is_some() {
+            remedy += &format!(", or set `rdma.pkey_index` to {}", Vec::from_iter(listed).join(" or "));
+        }
+        Err(Error::new(ErrorKind::Address, cause, remedy))
     }
 
     /// Applies the settings to an active port.

@@ -63,9 +63,13 @@ fn run(context: &VerbsContext, handlers: &CompletionHandlers, stopped: &PipeRead
             return;
         }
         if_ready(completions, || dispatch(context, handlers));
-        if_ready(events, || discard_event(context));
+        if_ready(events, || take_event(context));
+        if events.fd < 0 {
+            context.note_reset();
+        }
         if last_tick.elapsed() >= TICK {
             last_tick = Instant::now();
+            context.check_presence();
             tick(handlers);
         }
     }
@@ -96,8 +100,8 @@ fn dispatch(context: &VerbsContext, handlers: &CompletionHandlers) -> io::Result
     Ok(())
 }
 
-/// Events such as a lost link would pile up in the kernel. Reads notice these faults themselves.
-fn discard_event(context: &VerbsContext) -> io::Result<()> {
+/// Only a failure of the whole card matters. Reads notice other faults themselves, such as a lost link.
+fn take_event(context: &VerbsContext) -> io::Result<()> {
     let mut event = sys::ibv_async_event::default();
     // SAFETY: the device is open, and the destruction of the event's object waits for the acknowledgement.
     unsafe {
@@ -105,6 +109,9 @@ fn discard_event(context: &VerbsContext) -> io::Result<()> {
             return Err(io::Error::last_os_error());
         }
         sys::ibv_ack_async_event(&raw mut event);
+    }
+    if event.event_type == sys::IBV_EVENT_DEVICE_FATAL {
+        context.note_reset();
     }
     Ok(())
 }

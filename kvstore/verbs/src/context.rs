@@ -1,6 +1,9 @@
 //! An open device, with what all its regions and queue pairs share.
 
-use std::ffi::{CStr, c_int};
+use std::ffi::{CStr, OsStr, c_int};
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::{io, ptr, slice};
 
 use kvkeep_rdma::{Error, Result};
@@ -13,6 +16,9 @@ pub struct VerbsContext {
     pub domain: *mut sys::ibv_pd,
     pub channel: *mut sys::ibv_comp_channel,
     pub limits: sys::ibv_device_attr,
+    /// The device's entry in sysfs, unless this process cannot see it.
+    entry: Option<PathBuf>,
+    is_reset: AtomicBool,
 }
 
 // SAFETY: the objects of libibverbs may be used from any thread.
@@ -23,12 +29,17 @@ unsafe impl Sync for VerbsContext {}
 impl VerbsContext {
     pub fn open(name: &str) -> Result<Self> {
         let raw = open_by_name(name)?;
+        // SAFETY: the context keeps its device, whose path is a C string.
+        let entry = unsafe { CStr::from_ptr((*(*raw).device).dev_path.as_ptr()) };
+        let entry = Path::new(OsStr::from_bytes(entry.to_bytes()));
         let mut context = Self {
             name: name.to_owned(),
             raw,
             domain: ptr::null_mut(),
             channel: ptr::null_mut(),
             limits: sys::ibv_device_attr::default(),
+            entry: entry.exists().then(|| entry.to_owned()),
+            is_reset: AtomicBool::new(false),
         };
         // SAFETY: the device is open.
         unsafe {
@@ -38,6 +49,21 @@ impl VerbsContext {
             context.channel = context.created(sys::ibv_create_comp_channel(raw), "a completion channel")?;
         }
         Ok(context)
+    }
+
+    pub fn is_reset(&self) -> bool {
+        self.is_reset.load(Ordering::SeqCst)
+    }
+
+    pub fn note_reset(&self) {
+        self.is_reset.store(true, Ordering::SeqCst);
+    }
+
+    /// A driver that cannot revoke its handles sends no event. It only deletes the entry, and waits until they are closed.
+    pub fn check_presence(&self) {
+        if self.entry.as_ref().is_some_and(|entry| matches!(entry.try_exists(), Ok(false))) {
+            self.note_reset();
+        }
     }
 
     /// Checks the result of a function that returns an error number.

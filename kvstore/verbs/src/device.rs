@@ -50,6 +50,16 @@ impl VerbsDevice {
         table.truncate(count as usize);
         Ok(table.iter().filter(|entry| entry.port_num == u32::from(self.port)).filter_map(gid_entry).collect())
     }
+
+    fn partition_keys(&self, count: u16) -> Vec<u16> {
+        let query = |index: u16| {
+            let mut key = 0;
+            // SAFETY: the device is open.
+            let code = unsafe { sys::ibv_query_pkey(self.context.raw, self.port, index.into(), &raw mut key) };
+            (code == 0).then_some(u16::from_be(key))
+        };
+        (0..count).map_while(query).collect()
+    }
 }
 
 fn gid_entry(entry: &sys::ibv_gid_entry) -> Option<GidEntry> {
@@ -69,6 +79,10 @@ impl Device for VerbsDevice {
         let mut port = sys::ibv_port_attr::default();
         // SAFETY: the device is open. The function fills the older form of the struct, which is a prefix of this one.
         let code = unsafe { sys::ibv_query_port(self.context.raw, self.port, (&raw mut port).cast()) };
+        // The kernel answers every call on a revoked handle in this way.
+        if code == libc::EIO {
+            self.context.note_reset();
+        }
         self.context.check(code, "report the state of its port")?;
         let link = if u32::from(port.link_layer) == sys::IBV_LINK_LAYER_ETHERNET {
             LinkLayer::Roce
@@ -77,13 +91,22 @@ impl Device for VerbsDevice {
             LinkLayer::InfiniBand { lid: port.lid, is_global }
         };
         match port.state {
-            sys::IBV_PORT_ACTIVE => self.options.resolve(link, 128 << port.active_mtu, &self.addresses()?),
+            sys::IBV_PORT_ACTIVE => {
+                if self.options.pkey_index != 0 {
+                    self.options.check_partition(&self.partition_keys(port.pkey_tbl_len))?;
+                }
+                self.options.resolve(link, 128 << port.active_mtu, &self.addresses()?)
+            }
             sys::IBV_PORT_INIT | sys::IBV_PORT_ARMED if link != LinkLayer::Roce => {
                 let cause = format!("the port of {name} has a link, but no subnet manager has activated it");
                 Err(Error::new(ErrorKind::PortDown, cause, "Start a subnet manager, such as opensm"))
             }
             _ => Err(Error::port_down(name)),
         }
+    }
+
+    fn is_reset(&self) -> bool {
+        self.context.is_reset()
     }
 
     unsafe fn register(
@@ -98,6 +121,6 @@ impl Device for VerbsDevice {
     }
 
     fn queue_pair(&self, port: PortInfo) -> Result<Arc<dyn DevicePair>> {
-        Ok(VerbsPair::create(&self.context, &self.thread, self.port, port, self.options.traffic_class)?)
+        Ok(VerbsPair::create(&self.context, &self.thread, self.port, port, &self.options)?)
     }
 }

@@ -6,6 +6,8 @@ use std::{fs, io};
 use kvkeep_rdma::host::{CARDS_FOLDER, names_in, unknown_card};
 use kvkeep_rdma::{Error, ErrorKind};
 
+/// The name and version of what `build.rs` has linked.
+pub const LIBRARY: &str = env!("RDMA_LIBRARY");
 const CAP_IPC_LOCK: u32 = 14;
 /// A queue pair locks less than this.
 const QUEUE_BYTES: u64 = 1 << 20;
@@ -22,7 +24,7 @@ pub fn missing(name: &str) -> Error {
     let (cause, remedy) = if !has_device_file(name) {
         (format!("{name} has no file in /dev/infiniband"), GRANT_ACCESS)
     } else {
-        (format!("this kvkeepd has no provider for the driver of {name}"), USE_SYSTEM_LIBRARY)
+        (format!("this kvkeepd, with {LIBRARY}, has no provider for the driver of {name}"), USE_SYSTEM_LIBRARY)
     };
     Error::new(ErrorKind::NoDevice, cause, remedy)
 }
@@ -36,6 +38,7 @@ pub fn not_opened(error: &io::Error, name: &str) -> Error {
     let remedy = match error.raw_os_error() {
         Some(libc::EACCES | libc::EPERM | libc::ENOENT) => GRANT_ACCESS,
         Some(libc::ENOMEM) => return allocation(error, name, "be opened", 0),
+        Some(libc::EIO) => return Error::device(format!("{name} cannot be opened: {error}")),
         _ => USE_SYSTEM_LIBRARY,
     };
     Error::new(ErrorKind::NoDevice, format!("{name} cannot be opened: {error}"), remedy)

@@ -19,5 +19,5 @@ mod sys {
 
 /// Lets [`kvkeep_rdma::Card::open`] find this host's devices. Until that is called, none is touched.
 pub fn install() {
-    kvkeep_rdma::device::install(device::open);
+    kvkeep_rdma::device::install(diagnosis::LIBRARY, device::open);
 }

@@ -8,7 +8,7 @@ use std::{mem, ptr};
 
 use kvkeep_rdma::device::{DevicePair, OnCompletion, WorkRequest};
 use kvkeep_rdma::port::LinkLayer;
-use kvkeep_rdma::{Error, ErrorKind, PairEndpoint, PortInfo, Result};
+use kvkeep_rdma::{CardOptions, Error, ErrorKind, PairEndpoint, PortInfo, Result};
 use parking_lot::Mutex;
 
 use crate::completions::{CompletionHandler, CompletionThread};
@@ -18,8 +18,6 @@ use crate::sys;
 const DEPTH: u16 = 128;
 /// Reads that are on the wire at once.
 const MAX_READS: c_int = 16;
-/// A packet is repeated after 4.096 µs × 2¹⁶, so a card gives up on a silent peer after about two seconds.
-const TIMEOUT_EXPONENT: u8 = 16;
 /// Soft-RoCE takes the maximum of 7 to mean forever.
 const RETRIES: u8 = 6;
 const HOP_LIMIT: u8 = 64;
@@ -32,7 +30,7 @@ pub struct VerbsPair {
     _thread: Arc<CompletionThread>,
     endpoint: PairEndpoint,
     port_number: u8,
-    traffic_class: u8,
+    options: CardOptions,
     queues: Mutex<CardQueues>,
 }
 
@@ -129,11 +127,12 @@ impl VerbsPair {
         thread: &Arc<CompletionThread>,
         port_number: u8,
         port: PortInfo,
-        traffic_class: u8,
+        options: &CardOptions,
     ) -> Result<Arc<Self>> {
         let mut queues = CardQueues::create(context)?;
         let attributes = sys::ibv_qp_attr {
             port_num: port_number,
+            pkey_index: options.pkey_index,
             qp_access_flags: sys::IBV_ACCESS_REMOTE_READ,
             ..Default::default()
         };
@@ -152,7 +151,7 @@ impl VerbsPair {
             _thread: Arc::clone(thread),
             endpoint,
             port_number,
-            traffic_class,
+            options: options.clone(),
             queues: Mutex::new(queues),
         });
         thread.watch(completions, Arc::<Self>::downgrade(&pair));
@@ -162,7 +161,8 @@ impl VerbsPair {
     }
 
     fn path_to(&self, peer: &PortInfo) -> sys::ibv_ah_attr {
-        let mut path = sys::ibv_ah_attr { port_num: self.port_number, ..Default::default() };
+        let mut path =
+            sys::ibv_ah_attr { port_num: self.port_number, sl: self.options.service_level, ..Default::default() };
         if let LinkLayer::InfiniBand { lid, .. } = peer.link {
             path.dlid = lid;
         }
@@ -171,7 +171,7 @@ impl VerbsPair {
             path.grh.dgid = sys::ibv_gid { raw: peer.gid.octets() };
             path.grh.sgid_index = self.endpoint.port.gid_index;
             path.grh.hop_limit = HOP_LIMIT;
-            path.grh.traffic_class = self.traffic_class;
+            path.grh.traffic_class = self.options.traffic_class;
         }
         path
     }
@@ -217,7 +217,7 @@ unsafe impl DevicePair for VerbsPair {
             sq_psn: self.endpoint.first_packet,
             max_dest_rd_atomic: self.endpoint.max_reads,
             max_rd_atomic: peer.max_reads.min(self.context.limits.max_qp_init_rd_atom.clamp(1, MAX_READS) as u8),
-            timeout: TIMEOUT_EXPONENT,
+            timeout: self.options.retry_exponent(),
             retry_cnt: RETRIES,
             ..Default::default()
         };

@@ -10,7 +10,7 @@ use std::time::Duration;
 use kvkeep_rdma::{Card, CardOptions, ErrorKind, ProbeBuffer, RemoteAddress, Result, read_to_vec};
 use kvkeep_waiting::eventually;
 use slots::{Slot, connected, pattern};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 const LEN: usize = 20_000;
 
@@ -96,6 +96,59 @@ async fn a_stale_key_or_a_silent_peer_breaks_the_pair() -> Result<()> {
         assert_eq!(read_to_vec(&reader, &pair, stale, LEN).await.unwrap_err().kind, kind);
         assert_eq!(pair.failure().unwrap().kind, kind);
     }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_card_repeats_a_lost_request_twice_before_the_reader_gives_up() -> Result<()> {
+    let read_timeout = Duration::from_millis(250);
+    let reader = open_with("a4", CardOptions { read_timeout: Some(read_timeout), ..CardOptions::default() })?;
+    let (pair, _) = connected(&reader, &open("b4")?)?;
+    let slot = Slot::new(&reader, 16)?;
+    let counter = || fs::read_to_string("/sys/class/infiniband/a4/ports/1/hw_counters/sent_pkts").unwrap();
+    let sent = || counter().trim().parse::<u64>().unwrap();
+    let before = sent();
+    let read = pair.read(slot.lend(), &slot.registration, RemoteAddress { key: 0, address: 0 });
+    // The guest's clock counts instructions, so the load of the host does not matter.
+    assert!(timeout(read_timeout, read).await.is_err(), "the card has given up first");
+    let attempts = sent() - before;
+    assert!(attempts >= 3, "{attempts} attempts");
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_service_level_reaches_the_driver_and_the_partition_must_exist() -> Result<()> {
+    // Soft-RoCE discards the service level, so a probe in the kernel reads it from `rdma_ah_attr`.
+    run("mount -t tracefs tracefs /sys/kernel/tracing; cd /sys/kernel/tracing
+        echo 'p:path rxe_av_from_attr level=+32($arg3):u8' >kprobe_events; echo 1 >events/kprobes/path/enable");
+    connected(&open_with("a4", CardOptions { service_level: 11, ..CardOptions::default() })?, &open("b4")?)?;
+    let trace = fs::read_to_string("/sys/kernel/tracing/trace").unwrap();
+    run("echo 0 >/sys/kernel/tracing/events/kprobes/path/enable");
+    let levels = Vec::from_iter(trace.lines().filter_map(|line| Some(line.split_once(" level=")?.1)));
+    assert_eq!(levels, ["11", "0"], "{trace}");
+
+    // Like all RoCE cards, it has only the default partition.
+    let error = open_with("a4", CardOptions { pkey_index: 1, ..CardOptions::default() })?.queue_pair().unwrap_err();
+    assert_eq!(error.cause, "a4 has no partition with index 1");
+    assert!(error.remedy.ends_with("to 0 (key 0xffff)"), "{error}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_removed_card_reports_its_reset_and_can_be_opened_again() -> Result<()> {
+    run("ip link add old type veth peer new; rdma link add passing type rxe netdev old");
+    let card = open("passing")?;
+    let source = ProbeBuffer::new(&card, pattern(LEN))?;
+    assert!(!card.is_reset());
+    // It waits until the card is closed.
+    let mut removal = Command::new("rdma").args(["link", "delete", "passing"]).spawn().expect("iproute2");
+    eventually("the reset is noticed", async || card.is_reset()).await;
+    assert_eq!(card.queue_pair().unwrap_err().kind, ErrorKind::Reset);
+    drop((card, source));
+    assert!(removal.wait().expect("its status").success());
+    run("rdma link add passing type rxe netdev old");
+    assert_eq!(open("passing")?.port().unwrap_err().kind, ErrorKind::PortDown);
+    run("rdma link delete passing; ip link delete old");
     Ok(())
 }
 

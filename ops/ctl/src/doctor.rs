@@ -126,7 +126,7 @@ async fn check_server(connection: &Connection, wait: Duration, out: Output) -> (
             // The tests of the cards replace these warnings.
             checks.extend(status.warnings.into_iter().filter(|w| !w.starts_with("rdma: ")).map(warning));
             if let Some(transports) = &status.transports {
-                checks.extend(rdma::check(&server, &transports.devices).await);
+                checks.extend(rdma::check(&server, transports).await);
             }
             (checks, Some(PathBuf::from(status.data_dir)).filter(|d| d.is_dir()))
         }

@@ -11,7 +11,7 @@ use crate::units::counted;
 pub fn to_json(transports: &proto::NodeTransports) -> Value {
     let problem = |found: &Option<proto::Problem>| found.as_ref().map(|p| fields!(p => problem, next_step));
     fields!(transports =>
-        rdma_bytes, tcp_bytes, repeated_parts,
+        rdma_bytes, tcp_bytes, repeated_parts, rdma_library,
         devices: show::list(&transports.devices, |d| fields!(d => name, description, problem: problem(&d.problem))),
         peers: show::list(&transports.peers, |p| fields!(p => node, rdma_pairs, problem: problem(&p.problem))),
     )

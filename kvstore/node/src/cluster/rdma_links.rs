@@ -4,15 +4,17 @@
 //! failure. This happens in the background, so that no get waits for a network that does not work.
 
 use std::collections::HashMap;
+use std::iter;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use bytes::Bytes;
+use futures_util::future::{join_all, try_join_all};
 use kvkeep_cluster::Patience;
 use kvkeep_core::{MemberId, TenantId};
 use kvkeep_proto::v1;
 use kvkeep_proto::v1::envelope::Message;
-use kvkeep_rdma::{PairEndpoint, RemoteAddress};
+use kvkeep_rdma::{Card, PairEndpoint, QueuePair, RemoteAddress};
 use kvkeep_store::BlockStore;
 use kvkeep_store::loans::expose_files;
 use tokio::task::JoinHandle;
@@ -34,13 +36,15 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The RDMA links of this node.
 pub(crate) struct ClusterLinks {
     pub(crate) cards: Arc<LocalCards>,
+    /// `rdma.queue_pairs`.
+    queue_pairs: usize,
     cluster: Arc<Cluster>,
     blocks: Arc<BlockStore>,
 }
 
 /// The links through which parts of a node can be read now.
 pub(super) fn usable_links(node: &RemoteNode) -> Vec<Arc<RdmaLink>> {
-    let is_usable = |link: &&Arc<RdmaLink>| !link.failure.initialized() && !has_restarted(node, link.start);
+    let is_usable = |link: &&Arc<RdmaLink>| !link.has_failed() && !has_restarted(node, link.start);
     node.links.reading.lock().values().flatten().filter(is_usable).cloned().collect()
 }
 
@@ -64,11 +68,27 @@ async fn on_card<T: Send + 'static>(
     tokio::task::spawn_blocking(step).await.map_err(interrupted)?.map_err(problem_of)
 }
 
+fn new_pairs(card: &Card, count: usize) -> kvkeep_rdma::Result<Vec<QueuePair>> {
+    (0..count).map(|_| card.queue_pair()).collect()
+}
+
+/// Connects each queue pair with the peer at the same position, and drops those without one.
+fn connect_pairs(pairs: Vec<QueuePair>, peers: &[PairEndpoint]) -> kvkeep_rdma::Result<Vec<QueuePair>> {
+    pairs.into_iter().zip(peers).map(|(pair, peer)| pair.connect(peer).map(|()| pair)).collect()
+}
+
+/// The fields `endpoint` and `more_endpoints`. Release 0.5 knows only the first, and therefore connects one queue pair.
+fn encode_endpoints(pairs: &[QueuePair]) -> (Bytes, Vec<Bytes>) {
+    let mut endpoints = pairs.iter().map(|pair| pair.endpoint().to_bytes().into());
+    (endpoints.next().unwrap_or_default(), endpoints.collect())
+}
+
 impl ClusterLinks {
     pub(super) fn new(config: &RdmaSection, cluster: &Arc<Cluster>, blocks: &Arc<BlockStore>) -> Arc<Self> {
-        let cards = LocalCards::new(config);
+        let cards = LocalCards::new(config, cluster.silence_timeout);
         expose_files(blocks, cards.clone());
-        Arc::new(Self { cards, cluster: Arc::clone(cluster), blocks: Arc::clone(blocks) })
+        let queue_pairs = config.queue_pairs as usize;
+        Arc::new(Self { cards, queue_pairs, cluster: Arc::clone(cluster), blocks: Arc::clone(blocks) })
     }
 
     /// Keeps the cards and links working until the node stops.
@@ -95,6 +115,7 @@ impl ClusterLinks {
         loop {
             tasks.retain(|_, task| !task.is_finished());
             for node in self.cluster.nodes.read().values() {
+                node.links.serving.lock().retain(|_, pairs| !pairs.iter().any(QueuePair::is_reset));
                 tasks.entry(node.id).or_insert_with(|| spawn(Arc::clone(self).keep_links(Arc::clone(node))));
             }
             tokio::time::sleep(NODE_POLL).await;
@@ -119,7 +140,7 @@ impl ClusterLinks {
                 Ok(Some(link)) => {
                     tracing::info!(node = %node.id, index, "a pair of cards is ready for RDMA");
                     node.links.reading.lock().insert(index, Ok(Arc::clone(&link)));
-                    while !link.failure.initialized() && !has_restarted(node, link.start) {
+                    while !link.has_failed() && !has_restarted(node, link.start) {
                         let _ = tokio::time::timeout(NODE_POLL, link.failure.wait()).await;
                     }
                     if link.has_delivered() {
@@ -176,6 +197,12 @@ impl ClusterLinks {
         }
     }
 
+    /// Reads as many of another node's endpoints as this one has queue pairs in a link, and at least one.
+    fn decode_endpoints(&self, first: &Bytes, more: &[Bytes]) -> Result<Vec<PairEndpoint>, v1::Problem> {
+        let accepted = iter::once(first).chain(more).take(self.queue_pairs);
+        accepted.map(|bytes| PairEndpoint::from_bytes(bytes).map_err(problem_of)).collect()
+    }
+
     /// Connects and tests a new link. Also returns its MTU.
     async fn connect(
         &self,
@@ -185,9 +212,11 @@ impl ClusterLinks {
     ) -> Result<(Arc<RdmaLink>, u32), v1::Problem> {
         let (card, _) = self.cards.ready(index)?;
         let creator = card.clone();
-        let pair = on_card(move || creator.queue_pair()).await?;
-        let endpoint = pair.endpoint().to_bytes().into();
-        let request = v1::ConnectRdmaRequest { source: self.cluster.member().0, index, endpoint, is_check };
+        let count = self.queue_pairs;
+        let pairs = on_card(move || new_pairs(&creator, count)).await?;
+        let (endpoint, more_endpoints) = encode_endpoints(&pairs);
+        let source = self.cluster.member().0;
+        let request = v1::ConnectRdmaRequest { source, index, endpoint, is_check, more_endpoints };
         let calling = node.call(&self.cluster, TenantId(0), Message::ConnectRdma(request), Patience::Full);
         let Ok(Ok(Message::ConnectRdmaReply(reply))) = tokio::time::timeout(CALL_TIMEOUT, calling).await else {
             return Err(no_answer(node.id));
@@ -195,11 +224,13 @@ impl ClusterLinks {
         if !reply.problem.is_empty() {
             return Err(problem(format!("on node {}, {}", node.id, reply.problem), &reply.next_step));
         }
-        let peer = PairEndpoint::from_bytes(&reply.endpoint).map_err(problem_of)?;
-        let mtu = pair.endpoint().port.mtu.min(peer.port.mtu);
-        let pair = on_card(move || pair.connect(&peer).map(|()| pair)).await?;
-        probe(&card, &pair, RemoteAddress { key: reply.probe_key, address: reply.probe_address }, mtu).await?;
-        Ok((RdmaLink::new(&self.cards, index, reply.start, pair), mtu))
+        let peers = self.decode_endpoints(&reply.endpoint, &reply.more_endpoints)?;
+        let mtu = pairs[0].endpoint().port.mtu.min(peers[0].port.mtu);
+        let pairs = on_card(move || connect_pairs(pairs, &peers)).await?;
+        // Each queue pair can take another path through the network.
+        let from = RemoteAddress { key: reply.probe_key, address: reply.probe_address };
+        try_join_all(pairs.iter().map(|pair| probe(&card, pair, from, mtu))).await?;
+        Ok((RdmaLink::new(&self.cards, index, reply.start, card, pairs), mtu))
     }
 
     /// Connects the other end of another node's link.
@@ -208,12 +239,13 @@ impl ClusterLinks {
             let unknown = || problem(format!("node {} is not known yet", request.source), "check again in a moment");
             let node = self.cluster.node(MemberId(request.source)).ok_or_else(unknown)?;
             let (card, probe) = self.cards.ready(request.index)?;
-            let peer = PairEndpoint::from_bytes(&request.endpoint).map_err(problem_of)?;
-            let pair = on_card(move || card.queue_pair().and_then(|pair| pair.connect(&peer).map(|()| pair))).await?;
-            let endpoint = pair.endpoint().to_bytes().into();
-            node.links.serving.lock().insert((request.index, request.is_check), pair);
+            let peers = self.decode_endpoints(&request.endpoint, &request.more_endpoints)?;
+            let pairs = on_card(move || connect_pairs(new_pairs(&card, peers.len())?, &peers)).await?;
+            let (endpoint, more_endpoints) = encode_endpoints(&pairs);
+            node.links.serving.lock().insert((request.index, request.is_check), pairs);
             Ok(v1::ConnectRdmaReply {
                 endpoint,
+                more_endpoints,
                 start: self.cluster.identity.start,
                 probe_address: probe.address,
                 probe_key: probe.key,
@@ -266,6 +298,7 @@ impl ClusterLinks {
             repeated_parts: counters.rdma_repeated_parts.get(),
             devices: self.cards.describe(),
             peers: nodes.iter().map(describe).collect(),
+            rdma_library: kvkeep_rdma::device::library().unwrap_or_default().to_owned(),
         }
     }
 }

@@ -158,7 +158,7 @@ impl Config {
     }
 
     /// Returns name, value, minimum and maximum of each number that has both.
-    pub(crate) fn bounded(&self) -> [(&'static str, u32, u32, u32); 37] {
+    pub(crate) fn bounded(&self) -> [(&'static str, u32, u32, u32); 40] {
         let Self { listen, cluster, limits, .. } = self;
         [
             ("limits.max_chunk_bytes", limits.max_chunk_bytes, 4 << 10, 4 << 20),
@@ -187,6 +187,9 @@ impl Config {
             ("cluster.silence_timeout_ms", cluster.silence_timeout_ms, 100, 10_000),
             ("cluster.max_advertisements", cluster.max_advertisements, 1, 1 << 26),
             ("cluster.copies", cluster.copies, 1, 3),
+            ("rdma.service_level", self.rdma.service_level, 0, 15),
+            ("rdma.pkey_index", self.rdma.pkey_index, 0, u16::MAX.into()),
+            ("rdma.queue_pairs", self.rdma.queue_pairs, 1, 16),
             ("archive.requests_per_s", self.archive.requests_per_s, 10, 1_000_000),
             ("archive.list_interval_ms", self.archive.list_interval_ms, 100, 3_600_000),
             ("archive.get_timeout_ms", self.archive.get_timeout_ms, 10, 120_000),

@@ -307,6 +307,7 @@ mod tests {
             ("limits", "max_chunk_bytes = '8G'", "limits.max_chunk_bytes", "4194304"),
             ("rdma", "devices = false", "rdma.devices", "[] for none"),
             ("rdma", "gid_index = 256", "rdma.gid_index", "the limit is 255"),
+            ("rdma", "pkey_index = '5000000000'", "rdma.pkey_index", "the limit is 65535"),
             ("auth", "unix_uids = ['alice']", "auth.unix_uids", "id -u"),
             ("listen", "unix = false", "listen.unix", "in quotes"),
             ("listen", "metrics = 7072", "listen.metrics", "127.0.0.1:7072"),

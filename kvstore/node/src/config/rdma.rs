@@ -1,5 +1,7 @@
 //! The cards through which nodes read each other's blocks.
 
+use std::time::Duration;
+
 use kvkeep_core::{Error, ErrorKind, Result};
 use kvkeep_rdma::CardOptions;
 use kvkeep_rdma::port::MTUS;
@@ -9,7 +11,7 @@ use serde::{Deserialize, Serialize};
 const MAX_DEVICES: usize = 32;
 
 /// RDMA between the nodes of a cluster.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct RdmaSection {
     /// The cards through which nodes read each other's blocks, such as `mlx5_0`, or `mlx5_0:2` for its second port. Each is paired
@@ -22,13 +24,42 @@ pub struct RdmaSection {
     pub mtu: Option<u32>,
     /// The traffic class of RoCE packets, which is four times their DSCP value plus the ECN bits.
     pub traffic_class: u8,
+    /// The service level of all packets, which selects their virtual lane on InfiniBand.
+    pub service_level: u32,
+    /// The index of the InfiniBand partition that all cards use, in their port's table of partition keys.
+    pub pkey_index: u32,
+    /// Number of queue pairs through which each card reads from another node, because one cannot fill a bonded or very fast card.
+    /// Two nodes use the smaller of their values.
+    pub queue_pairs: u32,
+}
+
+impl Default for RdmaSection {
+    fn default() -> Self {
+        Self {
+            devices: Vec::new(),
+            gid_index: None,
+            mtu: None,
+            traffic_class: 0,
+            service_level: 0,
+            pkey_index: 0,
+            queue_pairs: 4,
+        }
+    }
 }
 
 impl RdmaSection {
-    /// The options of each card.
-    pub(crate) fn cards(&self) -> impl Iterator<Item = CardOptions> {
-        let Self { gid_index, mtu, traffic_class, .. } = *self;
-        self.devices.iter().map(move |name| CardOptions { name: name.clone(), gid_index, mtu, traffic_class })
+    /// The options of each card, whose reads get at least `read_timeout`.
+    pub(crate) fn cards(&self, read_timeout: Option<Duration>) -> impl Iterator<Item = CardOptions> {
+        self.devices.iter().map(move |name| CardOptions {
+            name: name.clone(),
+            gid_index: self.gid_index,
+            mtu: self.mtu,
+            traffic_class: self.traffic_class,
+            // `Config::bounded` keeps both within their types.
+            service_level: self.service_level as u8,
+            pkey_index: self.pkey_index as u16,
+            read_timeout,
+        })
     }
 
     /// Checks the settings without opening a card.
@@ -44,7 +75,7 @@ impl RdmaSection {
             let message = "rdma.mtu must be 256, 512, 1024, 2048 or 4096";
             return Err(Error::new(ErrorKind::Config, message).with("rdma.mtu", mtu));
         }
-        for (position, card) in self.cards().enumerate() {
+        for (position, card) in self.cards(None).enumerate() {
             if self.devices[..position].contains(&card.name) {
                 return Err(invalid("rdma.devices must list each card only once"));
             }

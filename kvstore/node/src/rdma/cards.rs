@@ -1,11 +1,12 @@
 //! An RDMA card can access only memory that is registered with it, while the files of the DRAM tier come and go. This module
-//! opens the node's cards, and keeps every file registered with each of them.
+//! opens the node's cards, again after a reset, and keeps every file registered with each of them.
 
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use kvkeep_proto::v1;
-use kvkeep_rdma::{Card, CardOptions, Exposure, ProbeBuffer, Registration, RemoteAddress};
+use kvkeep_rdma::{Card, CardOptions, Error, Exposure, ProbeBuffer, Registration, RemoteAddress};
 use kvkeep_tiers::dram::FileWatcher;
 use kvkeep_tiers::io::BufferRegion;
 use parking_lot::{Mutex, RwLock};
@@ -13,46 +14,89 @@ use parking_lot::{Mutex, RwLock};
 use super::probe::probe_bytes;
 use crate::config::RdmaSection;
 
+type OpenCard = Box<dyn Fn(&CardOptions) -> kvkeep_rdma::Result<Card> + Send + Sync>;
+
 /// The cards in the order of `rdma.devices`.
 pub(crate) struct LocalCards {
     cards: Vec<LocalCard>,
     files: RwLock<HashMap<u64, Arc<ExposedFile>>>,
+    substitute: OnceLock<OpenCard>,
 }
 
 struct LocalCard {
     options: CardOptions,
-    opened: OnceLock<Card>,
-    probe: OnceLock<ProbeBuffer>,
+    state: Mutex<CardState>,
+}
+
+#[derive(Default)]
+struct CardState {
+    opened: Option<Card>,
+    probe: Option<ProbeBuffer>,
     /// Why it cannot be opened, or lacks some files.
-    problem: Mutex<Option<v1::Problem>>,
+    problem: Option<v1::Problem>,
+    was_reset: bool,
 }
 
 struct ExposedFile {
     memory: Arc<BufferRegion>,
     /// One for each card. Parts in a file without any travel over TCP.
-    registrations: Vec<OnceLock<Registration>>,
+    registrations: Vec<RwLock<Option<Registration>>>,
 }
 
 /// The error of a card, as `status` and `doctor` show it.
-pub(crate) fn problem_of(error: kvkeep_rdma::Error) -> v1::Problem {
+pub(crate) fn problem_of(error: Error) -> v1::Problem {
     v1::Problem { problem: error.cause, next_step: error.remedy }
 }
 
 impl ExposedFile {
+    fn registration(&self, index: usize) -> Option<Registration> {
+        self.registrations.get(index)?.read().clone().filter(|registration| !registration.is_reset())
+    }
+
     fn register(&self, index: usize, card: &Card) -> kvkeep_rdma::Result<()> {
-        if self.registrations[index].get().is_none() {
+        if self.registration(index).is_none() {
             let owner = Arc::clone(&self.memory);
             // SAFETY: the region keeps its memory mapped, and the card writes only into the slots that reads own.
             let registration = unsafe { card.register(owner.as_ptr(), owner.len(), Exposure::Readable, owner) }?;
-            self.registrations[index].get_or_init(|| registration);
+            self.drop_if_reset(index);
+            self.registrations[index].write().get_or_insert_with(|| registration.clone());
         }
         Ok(())
+    }
+
+    fn drop_if_reset(&self, index: usize) {
+        let stale = self.registrations[index].write().take_if(|registration| registration.is_reset());
+        // Ending a registration is slow, and must not hold the lock.
+        drop(stale);
     }
 }
 
 impl LocalCard {
+    fn opened(&self) -> Option<Card> {
+        self.state.lock().opened.clone()
+    }
+
+    fn close_if_reset(&self) {
+        if self.opened().is_some_and(|card| card.is_reset()) {
+            tracing::warn!(device = %self.options.name, "an RDMA card was reset or removed, and will be opened again");
+            let problem = Some(problem_of(Error::reset(&self.options.name)));
+            let closed = CardState { problem, was_reset: true, ..CardState::default() };
+            let stale = std::mem::replace(&mut *self.state.lock(), closed);
+            drop(stale);
+        }
+    }
+
+    /// After a reset, the usual advice to correct the settings would mislead.
+    fn explain_absence(&self, error: Error) -> Error {
+        if !self.state.lock().was_reset {
+            return error;
+        }
+        let reset = Error::reset(&self.options.name);
+        Error { cause: format!("{}, and {}", reset.cause, error.cause), ..reset }
+    }
+
     fn report(&self, result: kvkeep_rdma::Result<()>) {
-        let mut problem = self.problem.lock();
+        let problem = &mut self.state.lock().problem;
         if let (Err(error), None) = (&result, &*problem) {
             tracing::warn!(device = %self.options.name, %error, "an RDMA card cannot serve the whole DRAM tier");
         }
@@ -61,18 +105,15 @@ impl LocalCard {
 }
 
 impl LocalCards {
-    /// Opens no card yet.
-    pub(crate) fn new(config: &RdmaSection) -> Arc<Self> {
-        let card =
-            |options| LocalCard { options, opened: OnceLock::new(), probe: OnceLock::new(), problem: Mutex::default() };
-        Arc::new(Self { cards: config.cards().map(card).collect(), files: RwLock::default() })
+    /// Opens no card yet. Every read gets at least `read_timeout`.
+    pub(crate) fn new(config: &RdmaSection, read_timeout: Duration) -> Arc<Self> {
+        let cards = config.cards(Some(read_timeout)).map(|options| LocalCard { options, state: Mutex::default() });
+        Arc::new(Self { cards: cards.collect(), files: RwLock::default(), substitute: OnceLock::new() })
     }
 
-    /// Uses these cards instead of opening the configured ones.
-    pub(crate) fn substitute(&self, cards: Vec<Card>) {
-        for (own, card) in self.cards.iter().zip(cards) {
-            own.opened.get_or_init(|| card);
-        }
+    /// Opens the cards with this function instead of the real driver.
+    pub(crate) fn substitute(&self, open: OpenCard) {
+        self.substitute.get_or_init(|| open);
     }
 
     /// The number of configured cards.
@@ -80,21 +121,29 @@ impl LocalCards {
         self.cards.len() as u32
     }
 
-    /// Opens the cards and registers the files, as far as that has not succeeded yet. Blocks.
+    /// Opens the cards and registers the files, as far as that has not succeeded yet or was undone by a reset. Blocks.
     pub(crate) fn prepare(&self) {
         for (index, card) in self.cards.iter().enumerate() {
             card.report(self.prepare_card(index, card));
         }
     }
 
+    fn all_files(&self) -> Vec<Arc<ExposedFile>> {
+        self.files.read().values().cloned().collect()
+    }
+
     fn prepare_card(&self, index: usize, own: &LocalCard) -> kvkeep_rdma::Result<()> {
-        let card = own.opened.get().cloned().map_or_else(|| Card::open(&own.options), Ok)?;
-        let card = own.opened.get_or_init(|| card);
-        let files = Vec::from_iter(self.files.read().values().cloned());
-        let registered = files.into_iter().try_for_each(|file| file.register(index, card));
-        if own.probe.get().is_none() {
-            let probe = ProbeBuffer::new(card, probe_bytes())?;
-            own.probe.get_or_init(|| probe);
+        // First, because the old registrations count as locked memory, and can keep the card from returning.
+        own.close_if_reset();
+        self.all_files().iter().for_each(|file| file.drop_if_reset(index));
+        let open = || self.substitute.get().map_or_else(|| Card::open(&own.options), |open| open(&own.options));
+        let card = own.opened().map_or_else(open, Ok).map_err(|error| own.explain_absence(error))?;
+        own.state.lock().opened = Some(card.clone());
+        // `added` registers the files that this list lacks.
+        let registered = self.all_files().into_iter().try_for_each(|file| file.register(index, &card));
+        if own.state.lock().probe.is_none() {
+            let probe = ProbeBuffer::new(&card, probe_bytes())?;
+            own.state.lock().probe = Some(probe);
         }
         registered
     }
@@ -105,9 +154,10 @@ impl LocalCards {
             problem: format!("rdma.devices lists only {} cards", self.count()),
             next_step: "list the same number of cards on all nodes".into(),
         })?;
-        match (own.opened.get(), own.probe.get()) {
+        let state = own.state.lock();
+        match (&state.opened, &state.probe) {
             (Some(card), Some(probe)) => Ok((card.clone(), probe.address())),
-            _ => Err(own.problem.lock().clone().unwrap_or_else(|| v1::Problem {
+            _ => Err(state.problem.clone().unwrap_or_else(|| v1::Problem {
                 problem: format!("the DRAM tier is still being registered with {}", own.options.name),
                 next_step: "check again in a moment".into(),
             })),
@@ -116,18 +166,15 @@ impl LocalCards {
 
     /// The registration of an arena file with a card.
     pub(super) fn registration(&self, index: u32, file: u64) -> Option<Registration> {
-        self.files.read().get(&file)?.registrations.get(index as usize)?.get().cloned()
+        self.files.read().get(&file)?.registration(index as usize)
     }
 
     /// The state of each card.
     pub(crate) fn describe(&self) -> Vec<v1::RdmaDevice> {
         let describe = |own: &LocalCard| {
-            let mut device = v1::RdmaDevice {
-                name: own.options.name.clone(),
-                description: String::new(),
-                problem: own.problem.lock().clone(),
-            };
-            match own.opened.get().map(Card::port) {
+            let problem = own.state.lock().problem.clone();
+            let mut device = v1::RdmaDevice { name: own.options.name.clone(), description: String::new(), problem };
+            match own.opened().map(|card| card.port()) {
                 Some(Ok(port)) => device.description = port.to_string(),
                 Some(Err(error)) => device.problem = Some(problem_of(error)),
                 None => {}
@@ -140,11 +187,11 @@ impl LocalCards {
 
 impl FileWatcher for LocalCards {
     fn added(&self, file: u64, memory: BufferRegion) {
-        let registrations = self.cards.iter().map(|_| OnceLock::new()).collect();
+        let registrations = self.cards.iter().map(|_| RwLock::default()).collect();
         let exposed = Arc::new(ExposedFile { memory: Arc::new(memory), registrations });
         self.files.write().insert(file, Arc::clone(&exposed));
         for (index, own) in self.cards.iter().enumerate() {
-            if let Some(Err(error)) = own.opened.get().map(|card| exposed.register(index, card)) {
+            if let Some(Err(error)) = own.opened().map(|card| exposed.register(index, &card)) {
                 own.report(Err(error));
             }
         }

@@ -31,7 +31,7 @@ pub(crate) async fn probe(card: &Card, pair: &QueuePair, from: RemoteAddress, mt
             _ if len == SMALL_BYTES => (
                 "the other card does not answer".into(),
                 "list the cards of each network at the same position of rdma.devices, choose addresses that reach each other \
-                 with rdma.gid_index, and for RoCE allow UDP port 4791"
+                 with rdma.gid_index, for InfiniBand check rdma.pkey_index, and for RoCE allow UDP port 4791"
                     .into(),
             ),
             _ => (

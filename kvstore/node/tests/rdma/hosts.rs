@@ -12,6 +12,7 @@ use kvkeep_core::{GroupId, Handle, MemberId, PartId, RankId, TenantId};
 use kvkeep_node::config::Config;
 use kvkeep_node::embedded::EmbeddedNode;
 use kvkeep_proto::v1;
+use kvkeep_rdma::CardOptions;
 use kvkeep_rdma::faulty::{Fabric, FabricFaults};
 use kvkeep_store::get::{Compare, Fetched, PartRead};
 use kvkeep_store::{BlockStore, Caller};
@@ -20,18 +21,25 @@ use kvkeep_tests::node::{disk_folder, liveness_timeout};
 use kvkeep_tests::{address_to_keep, layouts, payload};
 use kvkeep_tiers::dram::Pinned;
 use kvkeep_waiting::eventually;
+use parking_lot::Mutex;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinHandle;
 
 pub const CARDS: u32 = 2;
+/// The default of `rdma.queue_pairs`.
+pub const QUEUE_PAIRS: u32 = 4;
 
 /// The cards and the TCP connections between the nodes.
 pub struct Network {
     pub fabric: Fabric,
     /// All bytes that have passed between the nodes' sockets.
     pub socket_bytes: Arc<AtomicU64>,
+    /// The options of each attempt to open a card.
+    pub opened: Arc<Mutex<Vec<CardOptions>>>,
+    moving: JoinHandle<()>,
     addresses: Vec<String>,
 }
 
@@ -69,8 +77,18 @@ async fn count_bytes(listener: TcpListener, target: String, total: Arc<AtomicU64
 impl Network {
     pub fn new(seed: u64) -> Self {
         let fabric = Fabric::new(seed, FabricFaults::default());
-        tokio::spawn(fabric.clone().run());
-        Self { fabric, socket_bytes: Arc::default(), addresses: Vec::new() }
+        let moving = tokio::spawn(fabric.clone().run());
+        Self { fabric, moving, socket_bytes: Arc::default(), opened: Arc::default(), addresses: Vec::new() }
+    }
+
+    /// Keeps all reads on the wire until [`Self::resume`].
+    pub async fn pause(&mut self) {
+        self.moving.abort();
+        assert!((&mut self.moving).await.unwrap_err().is_cancelled());
+    }
+
+    pub fn resume(&mut self) {
+        self.moving = tokio::spawn(self.fabric.clone().run());
     }
 
     /// Starts another node.
@@ -104,8 +122,13 @@ impl Network {
         config.rdma.devices = (0..CARDS).map(|position| format!("card{number}_{position}")).collect();
         change(&mut config);
         self.addresses.push(address);
-        let cards = config.rdma.devices.iter().map(|name| self.fabric.card(name)).collect();
-        let server = EmbeddedNode::start(config.resolve().unwrap(), cards).await.unwrap();
+        let fabric = self.fabric.clone();
+        let opened = Arc::clone(&self.opened);
+        let open_card = move |options: &CardOptions| {
+            opened.lock().push(options.clone());
+            fabric.open(&options.name)
+        };
+        let server = EmbeddedNode::start(config.resolve().unwrap(), open_card).await.unwrap();
 
         let mut settings = ClientConfig::to(format!("unix:{memory}/socket"));
         settings.on_unreachable = OnUnreachable::Errors;

@@ -15,7 +15,7 @@ use kvkeep_waiting::eventually;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
-use super::hosts::{CARDS, Host, Network, stop};
+use super::hosts::{CARDS, Host, Network, QUEUE_PAIRS, stop};
 
 #[derive(Clone, Copy, Debug)]
 enum Step {
@@ -153,7 +153,8 @@ async fn find_wrong_bytes(seed: u64, sequences: u64, release_early: bool) -> Opt
         host.wait_for_pairs(CARDS).await;
         println!("{:?}", host.transports().await);
     }
-    eventually("no broken queue pair is left", async || fabric.counts().pairs == u64::from(4 * CARDS)).await;
+    eventually("no broken queue pair is left", async || fabric.counts().pairs == u64::from(4 * CARDS * QUEUE_PAIRS))
+        .await;
     let counts = fabric.counts();
     println!("{counts:?}");
     assert!(sequences < 100 || counts.failed.min(counts.corrupted).min(counts.bytes_after_abort) > 0);

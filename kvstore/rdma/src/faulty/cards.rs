@@ -26,13 +26,14 @@ struct FaultyRegion {
 
 struct FaultyPair {
     fabric: Arc<Mutex<FabricState>>,
+    port: usize,
     endpoint: PairEndpoint,
 }
 
 impl FaultyDevice {
     pub fn add(fabric: &Arc<Mutex<FabricState>>, name: &str) -> Self {
         let ports = &mut fabric.lock().ports;
-        ports.push(FabricPort { name: name.to_owned(), is_up: true });
+        ports.push(FabricPort { name: name.to_owned(), is_up: true, is_reset: false });
         Self { fabric: Arc::clone(fabric), port: ports.len() - 1 }
     }
 }
@@ -47,6 +48,10 @@ impl Device for FaultyDevice {
         Ok(PortInfo { link: LinkLayer::Roce, gid_index: 1, gid, mtu: 4096 })
     }
 
+    fn is_reset(&self) -> bool {
+        self.fabric.lock().ports[self.port].is_reset
+    }
+
     unsafe fn register(
         &self,
         start: *mut u8,
@@ -55,7 +60,7 @@ impl Device for FaultyDevice {
         owner: MemoryOwner,
     ) -> Result<Box<dyn DeviceRegion>> {
         let mut fabric = self.fabric.lock();
-        let key = fabric.set_up("register memory")?;
+        let key = fabric.set_up(self.port, "register memory")?;
         let range = start.addr()..start.addr() + len;
         fabric.regions.insert(key, FabricRegion { port: self.port, range, exposure, owner });
         Ok(Box::new(FaultyRegion { fabric: Arc::clone(&self.fabric), key }))
@@ -63,10 +68,10 @@ impl Device for FaultyDevice {
 
     fn queue_pair(&self, port: PortInfo) -> Result<Arc<dyn DevicePair>> {
         let mut fabric = self.fabric.lock();
-        let number = fabric.set_up("create a queue pair")?;
-        fabric.pairs.insert(number, FabricPair { port: self.port, peer: None, is_broken: false });
+        let number = fabric.set_up(self.port, "create a queue pair")?;
+        fabric.pairs.insert(number, FabricPair { port: self.port, peer: None, is_broken: false, bytes_read: 0 });
         let endpoint = PairEndpoint { port, number, first_packet: 0, max_reads: DEPTH };
-        Ok(Arc::new(FaultyPair { fabric: Arc::clone(&self.fabric), endpoint }))
+        Ok(Arc::new(FaultyPair { fabric: Arc::clone(&self.fabric), port: self.port, endpoint }))
     }
 }
 
@@ -100,7 +105,7 @@ unsafe impl DevicePair for FaultyPair {
 
     fn connect(&self, peer: &PairEndpoint) -> Result<()> {
         let mut fabric = self.fabric.lock();
-        fabric.set_up("connect a queue pair")?;
+        fabric.set_up(self.port, "connect a queue pair")?;
         fabric.pairs.entry(self.endpoint.number).and_modify(|pair| pair.peer = Some(peer.number));
         Ok(())
     }

@@ -14,6 +14,7 @@ use self::cards::FaultyDevice;
 use self::state::FabricState;
 pub use self::state::{FabricCounts, FabricFaults};
 use crate::card::Card;
+use crate::error::{Error, ErrorKind, Result};
 
 /// A network of faulty cards. The same seed and the same calls give the same results.
 #[derive(Clone)]
@@ -28,6 +29,26 @@ impl Fabric {
     /// Adds a card, which reaches all others.
     pub fn card(&self, name: &str) -> Card {
         Card::new(name, Arc::new(FaultyDevice::add(&self.0, name)))
+    }
+
+    /// Like [`Self::card`], but fails while that card is removed.
+    pub fn open(&self, name: &str) -> Result<Card> {
+        let card = self.card(name);
+        // In this order, so that a concurrent removal resets the new handle.
+        if self.0.lock().removed.contains(name) {
+            return Err(Error::new(ErrorKind::NoDevice, format!("there is no card called {name}"), "Restore it"));
+        }
+        Ok(card)
+    }
+
+    /// Begins a reset of the cards with this name: their handles fail for good, and their reads deliver arbitrary bytes.
+    pub fn remove(&self, card: &str) {
+        self.0.lock().remove(card);
+    }
+
+    /// Ends a reset, so that the card can be opened again.
+    pub fn restore(&self, card: &str) {
+        self.0.lock().removed.remove(card);
     }
 
     /// Changes the faults of future operations.
@@ -70,6 +91,12 @@ impl Fabric {
     /// The source address, destination address and length of the latest successful reads since the last call.
     pub fn take_reads(&self) -> Vec<(usize, usize, usize)> {
         self.0.lock().latest.drain(..).map(|read| (read.from.address as usize, read.into, read.len as usize)).collect()
+    }
+
+    /// The bytes that each queue pair of the cards with this name has read, from the oldest pair to the newest.
+    pub fn bytes_by_pair(&self, card: &str) -> Vec<u64> {
+        let state = self.0.lock();
+        state.pairs.values().filter(|pair| state.ports[pair.port].name == card).map(|pair| pair.bytes_read).collect()
     }
 
     /// What has happened so far.

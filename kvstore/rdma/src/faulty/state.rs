@@ -1,6 +1,6 @@
 //! The reads in a faulty network, and what happens to them in a step.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 use std::{mem, ptr, slice};
@@ -56,11 +56,15 @@ pub struct FabricCounts {
     pub registrations: u64,
     /// Queue pairs that exist.
     pub pairs: u64,
+    /// Registrations and queue pairs that are left of the cards that were reset.
+    pub stale: u64,
 }
 
+/// One opening of a card.
 pub(super) struct FabricPort {
     pub name: String,
     pub is_up: bool,
+    pub is_reset: bool,
 }
 
 pub(super) struct FabricRegion {
@@ -75,6 +79,7 @@ pub(super) struct FabricPair {
     pub port: usize,
     pub peer: Option<u32>,
     pub is_broken: bool,
+    pub bytes_read: u64,
 }
 
 struct FabricRead {
@@ -94,6 +99,8 @@ type AfterStep = Box<dyn FnOnce()>;
 pub(super) struct FabricState {
     pub faults: FabricFaults,
     pub ports: Vec<FabricPort>,
+    /// The names of the cards that cannot be opened.
+    pub removed: BTreeSet<String>,
     pub regions: BTreeMap<u32, FabricRegion>,
     pub pairs: BTreeMap<u32, FabricPair>,
     pub posted: Arc<Notify>,
@@ -109,6 +116,7 @@ impl FabricState {
         Self {
             faults,
             ports: Vec::new(),
+            removed: BTreeSet::new(),
             regions: BTreeMap::new(),
             pairs: BTreeMap::new(),
             posted: Arc::default(),
@@ -121,7 +129,9 @@ impl FabricState {
     }
 
     pub fn counts(&self) -> FabricCounts {
+        let in_use = self.regions.values().map(|region| region.port).chain(self.pairs.values().map(|pair| pair.port));
         FabricCounts {
+            stale: in_use.filter(|port| self.ports[*port].is_reset).count() as u64,
             pending: self.reads.len() as u64,
             registrations: self.regions.len() as u64,
             pairs: self.pairs.len() as u64,
@@ -138,9 +148,19 @@ impl FabricState {
         regions.filter(|region| region.exposure == Exposure::Readable).map(copy).collect()
     }
 
-    /// Returns an unused number, unless the action is drawn to fail.
-    pub fn set_up(&mut self, action: &str) -> Result<u32> {
-        if self.rng.random_bool(self.faults.setup) {
+    pub fn remove(&mut self, card: &str) {
+        self.removed.insert(card.to_owned());
+        for port in &mut self.ports {
+            port.is_reset |= port.name == card;
+        }
+        for pair in self.pairs.values_mut() {
+            pair.is_broken |= self.ports[pair.port].is_reset;
+        }
+    }
+
+    /// Returns an unused number, unless the card was reset or the action is drawn to fail.
+    pub fn set_up(&mut self, port: usize, action: &str) -> Result<u32> {
+        if self.ports[port].is_reset || self.rng.random_bool(self.faults.setup) {
             return Err(Error::device(format!("the faulty card cannot {action}")));
         }
         self.last_number += 1;
@@ -200,6 +220,7 @@ impl FabricState {
         let result = self.transfer(read).transpose()?;
         if result.is_ok() {
             self.counts.succeeded += 1;
+            self.pairs.entry(read.pair).and_modify(|pair| pair.bytes_read += u64::from(read.request.len));
             if self.latest.len() == MAX_LATEST {
                 self.latest.pop_front();
             }

@@ -1,4 +1,6 @@
-use kvkeep_rdma::port::{GidEntry, LinkLayer};
+use std::time::Duration;
+
+use kvkeep_rdma::port::{GidEntry, LinkLayer, RETRY_UNIT};
 use kvkeep_rdma::{Card, CardOptions, ErrorKind, PairEndpoint, PortInfo};
 
 const INFINIBAND: LinkLayer = LinkLayer::InfiniBand { lid: 7, is_global: false };
@@ -96,4 +98,27 @@ fn an_unknown_name_is_answered_with_the_cards_of_the_host() {
     let error = unknown_card(&folder, "eth2").unwrap();
     assert_eq!(error.cause, "there is no RDMA card called eth2: this host has mlx5_0 (interface eth2), rxe0");
     assert!(unknown_card(&folder.join("absent"), "rxe0").unwrap().remedy.contains("driver"));
+}
+
+#[test]
+fn two_retries_fit_every_timeout_and_the_card_gives_up_no_sooner_than_the_reader() {
+    for timeout in (100..=10_000).map(Duration::from_millis) {
+        let exponent = CardOptions { read_timeout: Some(timeout), ..options("mlx5_0") }.retry_exponent();
+        let interval = RETRY_UNIT * (1 << exponent);
+        assert!(3 * interval <= timeout, "{timeout:?}");
+        // A card makes seven attempts, which the longest interval stretches to about two seconds.
+        assert!(7 * interval >= timeout.min(Duration::from_millis(1800)), "{timeout:?}");
+    }
+}
+
+#[test]
+fn an_index_without_a_partition_is_refused_with_the_valid_ones() {
+    let check =
+        |pkey_index| CardOptions { pkey_index, ..options("mlx5_0") }.check_partition(&[0xffff, 0, 0x8000, 0x12]);
+    assert_eq!([check(0), check(3)], [Ok(()), Ok(())]);
+    for index in [1, 2, 4, u16::MAX] {
+        let error = check(index).unwrap_err();
+        assert_eq!(error.cause, format!("mlx5_0 has no partition with index {index}"));
+        assert!(error.remedy.ends_with("set `rdma.pkey_index` to 0 (key 0xffff) or 3 (key 0x0012)"), "{error}");
+    }
 }

@@ -18,11 +18,13 @@ const PARALLEL_NODES: usize = 16;
 const TEST_TIME: Duration = Duration::from_secs(20);
 
 /// Checks the server's cards, and lets it read from every other node over each pair.
-pub async fn check(server: &Server, devices: &[proto::RdmaDevice]) -> Vec<Check> {
+pub async fn check(server: &Server, transports: &proto::NodeTransports) -> Vec<Check> {
+    let proto::NodeTransports { devices, rdma_library, .. } = transports;
     if devices.is_empty() {
         return vec![Check::new("RDMA", Severity::Ok, "off: this node reads from the others over TCP", "")];
     }
-    let mut checks = Vec::from_iter(devices.iter().map(judge_card));
+    let library = (!rdma_library.is_empty()).then(|| Check::new("RDMA library", Severity::Ok, rdma_library, ""));
+    let mut checks = Vec::from_iter(library.into_iter().chain(devices.iter().map(judge_card)));
     if devices.iter().all(|device| device.problem.is_some()) {
         return checks;
     }

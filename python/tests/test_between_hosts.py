@@ -79,6 +79,7 @@ def test_one_command_measures_remote_hits_beside_iperf3():
     assert done.returncode == 0, done.stderr
     report = json.loads(done.stdout)
     assert report["skipped"] == {}
+    assert report["cards"] == []
     gets, iperf = (case["medians"] for case in report["cases"])
     assert gets["rdma_pct"] == 0
     [ratio] = report["ratios"]
@@ -92,7 +93,7 @@ def test_one_command_measures_remote_hits_beside_iperf3():
         (["--mib", "128", "--clients", "64"], None, "--mib must be at least 1024"),
         (["--rdma-devices", "a,b", "--remote-rdma-devices", "a"], None, "as many cards"),
         (SMALL, "false", "does not answer on the other host"),
-        ([*SMALL, "--rdma-devices", "absent0"], None, "kvkeep-bench: get over RDMA: "),
+        ([*SMALL, "--rdma-devices", "absent0"], None, "kvkeep-bench: get over RDMA: absent0 on the other host: "),
     ],
 )
 def test_a_measurement_that_cannot_run_says_why(flags, remote, message):

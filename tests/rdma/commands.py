@@ -28,7 +28,7 @@ def expect(node: Kvkeepd, level: str, *phrases: str) -> None:
 
 
 def doctor(cluster: Cluster, first: Server, second: Server) -> None:
-    expect(first.node, "ok", "a4 from b4 (MTU 4096)", "a6 from b6 (MTU 4096)")
+    expect(first.node, "ok", "a4 from b4 (MTU 4096)", "a6 from b6 (MTU 4096)", "rdma-core 65.0")
 
     first.cards[0].down()
     expect(first.node, "warn", "the port of a4 is down", "cable")
@@ -51,14 +51,34 @@ def doctor(cluster: Cluster, first: Server, second: Server) -> None:
     expect(second.node, "warn", "locked memory is limited to 1024 KiB", "IPC_LOCK")
 
 
-def bench() -> None:
+def measure(remote_prefix: list[str]) -> subprocess.CompletedProcess[str]:
     with tempfile.TemporaryDirectory() as folder:
         # The benchmark starts the server beside it.
         for name in ("kvkeepd", "kvkeep-bench"):
             shutil.copy(program(name), Path(folder, name))
-        command = f"{folder}/kvkeep-bench network 127.0.0.1 --remote {folder}/kvkeep-bench --rdma-devices a4"
-        command += " --remote-rdma-devices b4 --mib 128 --part-bytes 256KiB --clients 2 --rounds 1 --json -"
-        report = json.loads(subprocess.check_output(command.split(), env=clean_environment()))
+        command = f"{folder}/kvkeep-bench network 127.0.0.1 --rdma-devices a4 --remote-rdma-devices b4"
+        command += " --service-level 3 --pkey-index 0 --mib 128 --part-bytes 256KiB --clients 2 --rounds 1 --json -"
+        remote = ["--remote", " ".join([*remote_prefix, f"{folder}/kvkeep-bench"])]
+        done = subprocess.run(
+            [*command.split(), *remote], env=clean_environment(), capture_output=True, text=True, check=False
+        )
+    print(done.stderr)
+    return done
+
+
+def bench() -> None:
+    refused = measure(LITTLE_LOCKED_MEMORY)
+    assert refused.returncode == 1
+    assert "b4 on the other host: b4 cannot register" in refused.stderr
+    assert "locked memory is limited to 1024 KiB" in refused.stderr
+
+    done = measure([])
+    assert done.returncode == 0
+    report = json.loads(done.stdout)
+    assert [(card["host"], card["name"]) for card in report["cards"]] == [("this", "a4"), ("other", "b4")], report
+    for card in report["cards"]:
+        assert "Gb/sec" in card["hardware"]["rate"], card
+        assert card["errors"]["retry_exceeded_err"] == 0, card
     cases = {case["name"]: case["medians"] for case in report["cases"]}
     assert cases.keys() == {"get over RDMA", "ib_read_bw", "get over TCP", "iperf3"}, report
     assert all(case["gb_per_s"] > 0 for case in cases.values()), cases

@@ -110,6 +110,9 @@ pub struct Report {
     /// How the trace was read, if the command has one.
     #[serde(flatten)]
     pub trace: Option<TraceNotes>,
+    /// Further fields of the JSON, which only one command has.
+    #[serde(flatten)]
+    pub details: BTreeMap<&'static str, serde_json::Value>,
 }
 
 #[derive(Debug, Serialize)]

@@ -6,6 +6,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
+use kvkeep_client::Client;
 use kvkeep_core::Durability;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -14,6 +15,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::time::timeout;
 
+use super::cards::{self, CardHost, CardReport};
 use super::setup::NodePlan;
 use super::tools::LinkTool;
 use crate::blocks::put_prefix;
@@ -31,6 +33,7 @@ enum HolderOrder {
     Hold(NodePlan),
     Serve { tool: LinkTool, plan: NodePlan, seconds: u64 },
     CpuSeconds { pid: u32 },
+    Cards { pid: u32 },
 }
 
 /// A node on the other host that holds all blocks.
@@ -72,6 +75,10 @@ impl OtherHost {
 
     pub async fn cpu_seconds(&mut self, node: HoldingNode) -> anyhow::Result<f64> {
         self.ask(HolderOrder::CpuSeconds { pid: node.pid }).await
+    }
+
+    pub async fn cards(&mut self, node: HoldingNode) -> anyhow::Result<Vec<CardReport>> {
+        self.ask(HolderOrder::Cards { pid: node.pid }).await
     }
 
     async fn ask<T: DeserializeOwned>(&mut self, order: HolderOrder) -> anyhow::Result<T> {
@@ -128,6 +135,11 @@ impl HolderProcesses {
                 Ok(json!(ports))
             }
             HolderOrder::CpuSeconds { pid } => Ok(json!(cpu_seconds(pid).context("the node has ended")?)),
+            HolderOrder::Cards { pid } => {
+                let node = self.nodes.iter().find(|node| node.pid == pid).context("the node is unknown")?;
+                let client = Client::connect(node.client_config()).await?;
+                Ok(json!(cards::describe(&client, CardHost::Other).await?))
+            }
         }
     }
 }

@@ -8,6 +8,7 @@
 //! ```
 //! Each transport has a cluster of its own, or one `reader` would get blocks from the other.
 
+mod cards;
 pub mod holder;
 mod reader;
 mod setup;
@@ -18,8 +19,10 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 use anyhow::{Context as _, ensure};
 use clap::Args;
 use serde::Serialize;
+use serde_json::json;
 
 use crate::compare::{Case, Report, RoundArgs};
+use cards::CardReport;
 use holder::OtherHost;
 use reader::ReadingNode;
 use setup::{CardArgs, NodePlan, ReadLoad};
@@ -83,12 +86,17 @@ async fn compare(
         transports.insert(0, ("get over RDMA", LinkTool::IbReadBw, own.clone(), remote.clone()));
     }
     let mut cases = Vec::new();
+    let mut cards_before = Vec::new();
     for (name, tool, own, remote) in &transports {
         eprintln!("{name}: starting two nodes, and comparing all bytes");
-        let reader = ReadingNode::start(own, other.hold(remote).await?).await.context(*name)?;
+        let holder = other.hold(remote).await?;
+        cards::check(&other.cards(holder).await?).context(*name)?;
+        let reader = ReadingNode::start(own, holder).await.context(*name)?;
+        cards_before.extend(reader.cards(other).await?);
         let wrong = reader.wrong_bytes().await.context(*name)?;
         if wrong > 0 {
             eprintln!("{name}: {wrong} bytes were wrong");
+            print_cards(&reader, other, &cards_before).await?;
             return Ok(false);
         }
         cases.push(Case::new(*name, NetworkCase::Gets(Box::new(reader))));
@@ -108,8 +116,28 @@ async fn compare(
         report.ratio(name, tool.program(), "gb_per_s");
     }
     report.ratio("get over RDMA", "get over TCP", "gb_per_s");
+    // The first case has the cards, if any has.
+    let NetworkCase::Gets(reader) = &cases[0].what else { unreachable!("each tool follows its gets") };
+    let cards = print_cards(reader, other, &cards_before).await;
+    report.details.insert("cards", json!(cards.as_deref().unwrap_or_default()));
     report.finish(command.rounds.json.as_deref())?;
+    // A card that lacks some of the memory leaves a part of the blocks to TCP.
+    cards::check(&cards?)?;
     Ok(true)
+}
+
+/// Prints and returns the cards of both hosts, with their errors since `before`.
+async fn print_cards(
+    reader: &ReadingNode,
+    other: &mut OtherHost,
+    before: &[CardReport],
+) -> anyhow::Result<Vec<CardReport>> {
+    let mut cards = reader.cards(other).await?;
+    for (card, earlier) in cards.iter_mut().zip(before) {
+        card.subtract(earlier);
+        eprintln!("{card}");
+    }
+    Ok(cards)
 }
 
 /// Returns the address from which this host reaches the other one, and the address of that host.

@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{bail, ensure};
 use kvkeep_client::{Call, GetItem, LookupQuery, Namespace, Region, proto};
 
+use super::cards::{self, CardHost, CardReport};
 use super::holder::{HoldingNode, OtherHost};
 use super::setup::{NodePlan, ReadLoad};
 use crate::blocks::{keys, wrong_bytes};
@@ -82,8 +83,14 @@ impl ReadingNode {
     }
 
     async fn transports(&self) -> anyhow::Result<proto::NodeTransports> {
-        let status = self.loaders[0].namespace.client().admin().status(&Call::default()).await?;
-        status.transports.context("kvkeepd is older than this program")
+        cards::transports(self.loaders[0].namespace.client()).await
+    }
+
+    /// Describes the cards of both nodes.
+    pub async fn cards(&self, other: &mut OtherHost) -> anyhow::Result<Vec<CardReport>> {
+        let mut both = cards::describe(self.loaders[0].namespace.client(), CardHost::This).await?;
+        both.extend(other.cards(self.holder).await?);
+        Ok(both)
     }
 
     async fn wait_for_pairs(&self, wanted: usize) -> anyhow::Result<()> {
@@ -138,7 +145,12 @@ impl ReadingNode {
         let over_rdma = (after.rdma_bytes - before.rdma_bytes) as f64;
         let crossed = over_rdma + (after.tcp_bytes - before.tcp_bytes) as f64;
         ensure!(crossed > 0.0, "no block has crossed the network: raise --window-ms");
-        ensure!(over_rdma > 0.0 || after.devices.is_empty(), "RDMA has failed, and TCP has carried all blocks");
+        if over_rdma == 0.0 && !after.devices.is_empty() {
+            cards::check(&self.cards(other).await?)?;
+            let cause = after.peers.into_iter().find_map(|peer| peer.problem);
+            let cause = cause.map(|found| format!(": {}; {}", found.problem, found.next_step));
+            bail!("RDMA has failed, and TCP has carried all blocks{}", cause.unwrap_or_default());
+        }
         let loaded = gets["calls"] * (load.call_blocks() * load.part_bytes.0) as f64;
         let share = (crossed / loaded).min(1.0);
         Ok(Sample::from([

@@ -14,6 +14,8 @@ use crate::{blocks, flags};
 
 /// Maximum number of blocks in one get.
 const MAX_CALL_BLOCKS: u64 = 32;
+/// The default of `rdma.queue_pairs`.
+const QUEUE_PAIRS: u8 = 4;
 
 /// The blocks, and who reads them.
 #[derive(Args, Clone, Copy, Debug, Serialize, Deserialize)]
@@ -80,6 +82,22 @@ pub struct CardArgs {
     /// The setting rdma.traffic_class
     #[arg(long, requires = "rdma_devices", help_heading = "RDMA")]
     pub traffic_class: Option<u8>,
+    /// The setting rdma.service_level
+    #[arg(long, requires = "rdma_devices", help_heading = "RDMA")]
+    pub service_level: Option<u8>,
+    /// The setting rdma.pkey_index
+    #[arg(long, requires = "rdma_devices", help_heading = "RDMA")]
+    pub pkey_index: Option<u16>,
+    /// The setting rdma.queue_pairs, which ib_read_bw gets too [default: 4]
+    #[arg(long, requires = "rdma_devices", help_heading = "RDMA")]
+    queue_pairs: Option<u8>,
+}
+
+impl CardArgs {
+    /// The queue pairs of each card, in the nodes and in ib_read_bw.
+    pub fn queue_pairs(&self) -> u8 {
+        self.queue_pairs.unwrap_or(QUEUE_PAIRS)
+    }
 }
 
 /// Everything that one host needs to start its node.
@@ -117,10 +135,13 @@ impl NodePlan {
             "cluster.lookup_timeout_ms = 1000".to_owned(),
             "cluster.silence_timeout_ms = 10000".to_owned(),
             format!("rdma.devices = {:?}", self.cards.rdma_devices),
+            format!("rdma.queue_pairs = {}", self.cards.queue_pairs()),
         ];
         settings.extend(self.cards.gid_index.map(|index| format!("rdma.gid_index = {index}")));
         settings.extend(self.cards.mtu.map(|mtu| format!("rdma.mtu = {mtu}")));
         settings.extend(self.cards.traffic_class.map(|class| format!("rdma.traffic_class = {class}")));
+        settings.extend(self.cards.service_level.map(|level| format!("rdma.service_level = {level}")));
+        settings.extend(self.cards.pkey_index.map(|index| format!("rdma.pkey_index = {index}")));
         Ok((NodeArgs::default().start_with("network", &settings.join("\n"), flags).await?, address))
     }
 }

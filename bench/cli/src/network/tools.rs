@@ -110,6 +110,7 @@ fn card_arguments(plan: &NodePlan, card: &str, server: Option<IpAddr>, seconds: 
         format!("--ib-dev={device}"),
         format!("--ib-port={port}"),
         format!("--size={}", plan.load.part_bytes.0),
+        format!("--qp={}", plan.cards.queue_pairs()),
         // The first and last second do not count, so that all cards are busy during the measurement.
         format!("--duration={}", seconds + 2),
         "--margin=1".to_owned(),
@@ -119,6 +120,8 @@ fn card_arguments(plan: &NodePlan, card: &str, server: Option<IpAddr>, seconds: 
     arguments.extend(plan.cards.gid_index.map(|index| format!("--gid-index={index}")));
     arguments.extend(plan.cards.mtu.map(|mtu| format!("--mtu={mtu}")));
     arguments.extend(plan.cards.traffic_class.map(|class| format!("--tclass={class}")));
+    arguments.extend(plan.cards.service_level.map(|level| format!("--sl={level}")));
+    arguments.extend(plan.cards.pkey_index.map(|index| format!("--pkey_index={index}")));
     arguments.extend(server.map(|server| server.to_string()));
     arguments
 }

@@ -18,6 +18,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering, fence};
 use std::sync::{Arc, OnceLock};
 
 use kvkeep_core::{ChunkSums, slot_seqlock};
+use kvkeep_memory::byte_locks;
 use kvkeep_memory::mapping::{SharedMapping, TMPFS_MAGIC, huge_page_bytes};
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::{Errno, retry_on_intr};
@@ -78,6 +79,8 @@ impl ArenaMapping {
         pause: &dyn Fn(),
     ) -> io::Result<Arc<Self>> {
         let memory = SharedMapping::new(file.as_fd(), 0, len, true)?;
+        // The lock lasts as long as the mapping. Without it, clients keep the file until the next server does not list it.
+        let _ = byte_locks::lock(file, byte_locks::IN_USE);
         let words = (len / UNIT_BYTES).div_ceil(64);
         let mut mapping = Self {
             memory,

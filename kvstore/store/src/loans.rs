@@ -17,6 +17,23 @@ pub fn files_of(store: &BlockStore, tenant: TenantId) -> Vec<u64> {
     store.storage.arena.files_of(tenant)
 }
 
+/// The memory of a tenant in the arena.
+pub struct TenantMemory {
+    /// The size of its files.
+    pub file_bytes: u64,
+    /// The size to which they can grow.
+    pub share_bytes: u64,
+}
+
+/// Returns the memory of a tenant. With `claims`, it first gets the prepared files that its share allows.
+pub fn memory_of(store: &BlockStore, tenant: TenantId, claims: bool) -> TenantMemory {
+    let share = store.quotas.arena_share(tenant);
+    if claims {
+        share.claim_spares(&store.storage.arena);
+    }
+    TenantMemory { file_bytes: store.storage.arena.file_bytes_of(tenant), share_bytes: share.bytes }
+}
+
 /// Shows the arena's files to the cards through which other nodes read. It does nothing unless the store was opened for that.
 pub fn expose_files(store: &BlockStore, cards: Arc<dyn FileWatcher>) {
     if store.config.has_rdma {

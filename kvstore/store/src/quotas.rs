@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use kvkeep_core::directory::{Level, Usage};
 use kvkeep_core::{Error, ErrorKind, Result, TenantId, TenantQuota};
-use kvkeep_tiers::dram::QuotaRights;
+use kvkeep_tiers::dram::{ArenaShare, QuotaRights};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
@@ -159,6 +159,18 @@ impl QuotaAccounts {
     /// The bytes of a tier with this size that a tenant can fill with blocks that are not evicted.
     pub fn share(&self, tenant: TenantId, level: Level, capacity: u64) -> u64 {
         self.storage.directory.lock().quotas().share(tenant, level, capacity)
+    }
+
+    /// The part of the arena that the quotas leave to a tenant.
+    pub(super) fn arena_share(&self, tenant: TenantId) -> ArenaShare {
+        let capacity = self.storage.arena.config().capacity_bytes;
+        if !self.any.load(Ordering::Relaxed) {
+            return ArenaShare { tenant, bytes: capacity, owners: Vec::new() };
+        }
+        let quotas = self.storage.directory.lock().quotas().list();
+        let in_dram = quotas.iter().filter(|(quota, _)| quota.bytes[Level::Upper as usize].is_some());
+        let owners = in_dram.map(|(quota, _)| quota.tenant).collect();
+        ArenaShare { tenant, bytes: self.share(tenant, Level::Upper, capacity), owners }
     }
 
     /// The tenant, the durable bytes and the size of each share of NVMe. All tenants without a quota have the last one.

@@ -219,6 +219,11 @@ impl Arena {
         self.shared().state.lock().files_of(tenant).map(|f| f.nonce).collect()
     }
 
+    /// The size of these files.
+    pub fn file_bytes_of(&self, tenant: TenantId) -> u64 {
+        self.shared().state.lock().domains.get(&tenant).map_or(0, |domain| domain.file_bytes)
+    }
+
     /// An open file of this tenant, and its length in bytes. It is sent to a process that may map the arena. A
     /// file belongs to the same tenant as long as it exists.
     ///

@@ -183,6 +183,11 @@ impl ArenaFile {
         self.extents.values().all(SlotExtent::is_empty)
     }
 
+    /// Whether it is not divided into slots, like a spare file.
+    pub(super) fn is_unused(&self) -> bool {
+        self.extents.is_empty()
+    }
+
     /// Whether nobody reads or writes any of its slots.
     pub(super) fn is_idle(&self) -> bool {
         self.reserved == 0 && self.pinned_bytes.load(Ordering::Relaxed) == 0

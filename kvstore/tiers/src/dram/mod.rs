@@ -5,7 +5,7 @@
 //! all `unsafe` code) -> `slot_ref` (references to slots) -> `file` (holes and extents of one file) -> `state` (the
 //! allocator) -> `file_orders` (a tenant's next file) -> [`slot`](Reserved) (a slot while it is written or read) -> `shared` -> `folder`, `provision`
 //! (creation and removal of files) -> `recovery` (files of an earlier run) -> `reclaim` (which memory to empty for a slot) ->
-//! [`arena`](Arena), [`reclaimer`](Reclaimer), [`lending`](LendingLimit) (the public interface) -> `usage`, `pages` (metrics) -> `rdma_exposure` (RDMA).
+//! [`arena`](Arena), [`reclaimer`](Reclaimer), [`lending`](LendingLimit), [`early_claims`](ArenaShare) (the public interface) -> `usage`, `pages` (metrics) -> `rdma_exposure` (RDMA).
 //!
 //! ```text
 //! reserve ─> Reserved ── write_at | io_buf ─> publish ─> SlotRef ── pin ─> Pinned (Deref, Bytes, io_buf)
@@ -23,6 +23,7 @@
 
 mod abandoned;
 mod arena;
+mod early_claims;
 mod file;
 mod file_orders;
 mod folder;
@@ -49,6 +50,7 @@ use kvkeep_core::{Error, ErrorKind, Result};
 
 pub use abandoned::{ABANDONED_AFTER, Abandoned};
 pub use arena::{Arena, Slots};
+pub use early_claims::ArenaShare;
 pub use lending::LendingLimit;
 pub use memory::UNIT_BYTES;
 pub use rdma_exposure::FileWatcher;

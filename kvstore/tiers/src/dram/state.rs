@@ -244,10 +244,11 @@ impl AllocatorState {
         Some((self.free_index(0)?, bytes))
     }
 
-    /// Whether another spare file is needed.
+    /// Whether another spare file is needed. Files that tenants have claimed early count towards `ready_bytes`.
     pub(super) fn wants_spare(&self, config: &ArenaConfig) -> bool {
         let spares = self.spares.len() + self.coming_spares;
-        spares < self.wanted_spares || (spares as u64).saturating_mul(config.file_bytes()) < config.ready_bytes
+        let claimed = self.all_files().filter(|file| file.tenant.is_some() && file.is_unused()).map(ArenaFile::bytes);
+        spares < self.wanted_spares || spares as u64 * config.file_bytes() + claimed.sum::<u64>() < config.ready_bytes
     }
 
     /// The time until which the next spare file can wait. During a burst of puts, only the files that it needs next are worth the
@@ -476,15 +477,23 @@ impl AllocatorState {
         }
         let available = file_orders::available_bytes(self, config, tenant, now);
         let fits = |file: &ArenaFile| file.bytes() <= available && file.could_hold(units);
-        let Some(at) = self.spares.iter().position(|index| self.file(*index).is_some_and(fits)) else { return false };
-        let index = self.spares.swap_remove(at);
+        if self.assign_spare(tenant, fits).is_none() {
+            return false;
+        }
         self.spare_claimed = Some(now);
-        let Some(file) = self.file_mut(index) else { return false };
+        self.claims.take_kept(tenant);
+        true
+    }
+
+    /// Assigns the first spare file that `fits` to the tenant, and returns its size.
+    pub(super) fn assign_spare(&mut self, tenant: TenantId, fits: impl Fn(&ArenaFile) -> bool) -> Option<u64> {
+        let at = self.spares.iter().position(|index| self.file(*index).is_some_and(&fits))?;
+        let index = self.spares.swap_remove(at);
+        let file = self.file_mut(index)?;
         file.claim(tenant);
         let bytes = file.bytes();
         self.assign(index, bytes, tenant);
-        self.claims.take_kept(tenant);
-        true
+        Some(bytes)
     }
 
     /// Uses an extent again that was being emptied for a tenant or size that has not used it.

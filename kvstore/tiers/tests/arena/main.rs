@@ -6,6 +6,7 @@
 mod abandoned;
 mod common;
 mod crash;
+mod early_claims;
 mod model;
 mod recovery;
 mod room;

@@ -38,6 +38,7 @@ const QUERY_EVERY: Duration = Duration::from_micros(50);
 pub struct CudaDevice {
     context: Arc<PrimaryContext>,
     uuid: String,
+    memory_bytes: u64,
     /// The process that opened it. CUDA does not work in forked children.
     process: u32,
     jobs: Sender<Job>,
@@ -65,7 +66,7 @@ impl CudaDevice {
     /// # Errors
     /// `Unavailable` with the reason if this process has no such GPU; `Io` if its events do not work.
     pub fn open(gpu: u32) -> Result<Self> {
-        let (context, uuid) = (PrimaryContext::open(gpu)?, cuda::gpu(gpu)?.uuid);
+        let (context, cuda::Gpu { uuid, memory_bytes, .. }) = (PrimaryContext::open(gpu)?, cuda::gpu(gpu)?);
         crate::self_test::events(&context.enter()?)?;
         crate::self_test::fast_calls(&context.enter()?)?;
         let kernel = crate::kernel_self_test::working_kernel(&context.enter()?)?.map(Arc::new);
@@ -87,7 +88,7 @@ impl CudaDevice {
             .spawn(run)
             .map_err(|e| unavailable("cannot start the thread for the GPU").with("cause", e))?;
         started.recv().map_err(|_| unavailable("the thread for the GPU has ended: see the log"))??;
-        Ok(Self { context, uuid, process: std::process::id(), jobs, shared })
+        Ok(Self { context, uuid, memory_bytes, process: std::process::id(), jobs, shared })
     }
 
     /// Checks whether the device can be used, before anything calls the driver.
@@ -130,6 +131,10 @@ impl Device for CudaDevice {
     fn free_bytes(&self) -> Option<u64> {
         self.check().ok()?;
         self.context.enter().ok()?.free_bytes()
+    }
+
+    fn total_bytes(&self) -> Option<u64> {
+        Some(self.memory_bytes)
     }
 
     fn try_direct_copies(&self) -> Result<()> {

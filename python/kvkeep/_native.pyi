@@ -111,6 +111,7 @@ SessionDurability: TypeAlias = Literal["cached", "persistent", "durable"]
 def _after_fork() -> None: ...
 def _close_all() -> None: ...
 def _duration(text: str, bare: float) -> float: ...
+def _pinning_needs(client: Client, gpu_bytes: int, timeout: float) -> tuple[int, float] | None: ...
 def _printable(text: str) -> str: ...
 
 # For `kvkeep.connectors`. The module `identity` of the Rust SDK documents them.
@@ -334,7 +335,8 @@ class Gpu:
     chunks of `chunk_bytes`, and no block can be larger than a chunk.
 
     `direct_copies`: the GPU copies straight from and to the memory of a server on this host, of which at most `max_pinned_bytes` are pinned
-    (None: three quarters of the host's memory).
+    (None: three quarters of the host's memory). `pin_pause_factor`: while an engine runs steps, each call that page-locks memory is
+    followed by a pause this many times as long, from 0 to 100.
     """
 
     def __new__(
@@ -345,6 +347,7 @@ class Gpu:
         chunk_bytes: int | str = 16777216,
         direct_copies: bool = True,
         max_pinned_bytes: int | str | None = None,
+        pin_pause_factor: float = 2.0,
     ) -> Self: ...
     @property
     def direct_copies(self) -> bool:
@@ -355,10 +358,16 @@ class Gpu:
     @property
     def direct_bytes(self) -> int:
         """The bytes that the GPU has copied straight from and to the server's memory."""
+    @property
+    def staged_bytes(self) -> int:
+        """The bytes that the GPU has copied through its own host memory instead."""
     def pin(self, client: Client, *, timeout: Time = 30.0) -> bool:
-        """Page-locks the server's memory at full speed, which stalls CUDA calls, so call it before the engine serves. False: some is left,
-        for example because the time is over, the server is unreachable, or an open GPU of that server has loaded or saved already. Later
-        transfers have the rest page-locked in the background."""
+        """Page-locks the tenant's memory in the server, including what the server has prepared, within the tenant's share. Call it before
+        the engine serves. False: some is left, for example because the server is unreachable, or because the time is over and the rest is
+        page-locked in the background."""
+    def note_step(self) -> None:
+        """Says that the engine runs a step, as each load and save does too. Page-locking stalls CUDA calls, so all GPUs of the server then
+        make pauses in it for about a second."""
     def region(self, address: int, bytes: int) -> Region:
         """Memory on this GPU, for example a tensor (`tensor.data_ptr()`, `tensor.nbytes`). Keep it allocated as long as the region and its
         slices. The region has no buffer protocol, because the CPU cannot access the memory."""

@@ -2,10 +2,13 @@
 
 use std::ptr::NonNull;
 use std::sync::Arc;
+use std::time::Instant;
 
 use kvkeep_agent::device::CudaDevice;
 use kvkeep_client as sdk;
-use kvkeep_client::region::staging::{CHUNK_BYTES, STAGING_BYTES, StagedDevice, default_pinned_bytes};
+use kvkeep_client::region::staging::{
+    CHUNK_BYTES, PIN_PAUSE_FACTOR, STAGING_BYTES, StagedDevice, default_pinned_bytes,
+};
 use pyo3::prelude::*;
 
 use crate::args::seconds;
@@ -26,7 +29,7 @@ pub(crate) struct Gpu {
 #[pymethods]
 impl Gpu {
     #[new]
-    #[pyo3(signature = (number = 0, *, staging_bytes = STAGING_BYTES, chunk_bytes = CHUNK_BYTES, direct_copies = true, max_pinned_bytes = None))]
+    #[pyo3(signature = (number = 0, *, staging_bytes = STAGING_BYTES, chunk_bytes = CHUNK_BYTES, direct_copies = true, max_pinned_bytes = None, pin_pause_factor = PIN_PAUSE_FACTOR))]
     fn new(
         py: Python<'_>,
         number: u32,
@@ -34,13 +37,16 @@ impl Gpu {
         #[pyo3(from_py_with = size)] chunk_bytes: usize,
         direct_copies: bool,
         max_pinned_bytes: Option<&Bound<'_, PyAny>>,
+        pin_pause_factor: f64,
     ) -> PyResult<Self> {
         let limit = max_pinned_bytes.map(size).transpose()?.map_or_else(default_pinned_bytes, |bytes| bytes as u64);
         let limit = if direct_copies { limit } else { 0 };
         let device = py.detach(|| CudaDevice::open(number)).map_err(raise_core)?;
         let staged = py.detach(|| StagedDevice::with_pinned_limit(Arc::new(device), staging_bytes, chunk_bytes, limit));
         forward_warnings(py);
-        Ok(Self { staged: staged.map_err(|e| raise(&e))?, number })
+        let staged = staged.map_err(|e| raise(&e))?;
+        staged.set_pin_pause_factor(pin_pause_factor).map_err(|e| raise(&e))?;
+        Ok(Self { staged, number })
     }
 
     #[getter]
@@ -58,12 +64,25 @@ impl Gpu {
         self.staged.direct_bytes()
     }
 
+    #[getter]
+    fn staged_bytes(&self) -> u64 {
+        self.staged.staged_bytes()
+    }
+
+    fn note_step(&self) {
+        self.staged.note_step();
+    }
+
     #[pyo3(signature = (client, *, timeout = 30.0))]
     fn pin(&self, py: Python<'_>, client: &Client, #[pyo3(from_py_with = time)] timeout: f64) -> PyResult<bool> {
-        let timeout = seconds(timeout)?;
-        let is_complete = py.detach(|| sdk::engine::pin_before_serving(&client.0, &self.staged, timeout));
+        let (timeout, began, mut signal) = (seconds(timeout)?, Instant::now(), Ok(()));
+        let waits = || {
+            signal = Python::attach(|py| py.check_signals());
+            signal.is_ok() && began.elapsed() < timeout
+        };
+        let is_complete = py.detach(|| sdk::engine::pin_while(&client.0, &self.staged, waits));
         forward_warnings(py);
-        Ok(is_complete)
+        signal.map(|()| is_complete)
     }
 
     fn region(&self, address: usize, bytes: usize) -> PyResult<Region> {
@@ -83,4 +102,17 @@ impl Gpu {
     fn __repr__(&self) -> String {
         format!("Gpu({})", self.number)
     }
+}
+
+/// Returns the free bytes that a GPU of this size needs to pin the server's memory, and the utilization that leaves them.
+#[pyfunction]
+pub(crate) fn _pinning_needs(
+    py: Python<'_>,
+    client: &Client,
+    gpu_bytes: u64,
+    timeout: f64,
+) -> PyResult<Option<(u64, f64)>> {
+    let timeout = seconds(timeout)?;
+    let tables = py.detach(|| sdk::engine::page_tables(&client.0, timeout)).map_err(|e| raise(&e))?;
+    Ok(tables.and_then(|tables| Some((tables.needed_bytes(), tables.utilization(gpu_bytes)?))))
 }

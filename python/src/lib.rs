@@ -70,7 +70,7 @@ mod _native {
         client::Client,
         error::Error,
         events::{Event, EventBatch, Events},
-        gpu::Gpu,
+        gpu::{_pinning_needs, Gpu},
         gpu_order::GpuOrder,
         identity::{
             _choose_namespace, _compare_probe, _late_lengths, _merge_sketches, _sha256, _sketch, _sketch_distance,

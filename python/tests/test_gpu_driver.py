@@ -1,12 +1,7 @@
 """How the SDK page-locks the arena, and what it does when the driver of tests/fake-cuda refuses a call."""
 
 import ctypes
-import fcntl
-import os
 import random
-import struct
-import time
-from contextlib import contextmanager
 from pathlib import Path
 
 import kvkeep
@@ -24,8 +19,6 @@ BYTES = BLOCKS * PART
 """More than two pieces, whose borders fall within rows."""
 CALLS = {"batch": b"cuMemcpyBatchAsync_v2", "strided": b"cuMemcpy2DAsync_v2"}
 REGISTER = b"cuMemHostRegister_v2"
-TURN_WAIT = 5
-"""Seconds after which a GPU no longer waits for its turn."""
 
 
 @pytest.fixture
@@ -51,20 +44,6 @@ def pieces(store):
         if name in line:
             found |= {n: driver().fake_cuda_registered_bytes(ctypes.c_size_t(n)) for n in range(at, end, PIECE)}
     return {at: size for at, size in found.items() if size}
-
-
-@contextmanager
-def turn_of_another_gpu(store):
-    """No piece is pinned or unpinned meanwhile."""
-    folder = os.open(Path(store.endpoint.removeprefix("unix:")).parent, os.O_RDONLY)
-    try:
-        fcntl.fcntl(folder, fcntl.F_OFD_SETLK, struct.pack("hhqqi4x", fcntl.F_RDLCK, os.SEEK_SET, 0, 1, 0))
-        began = time.monotonic()
-        before = pieces(store)
-        yield
-        assert pieces(store) == before or time.monotonic() - began >= TURN_WAIT
-    finally:
-        os.close(folder)
 
 
 class Engine:
@@ -128,31 +107,29 @@ def test_the_driver_refuses_a_copy_that_spans_two_pieces(store):
     assert codes == [0, 1, 0]
 
 
-def test_what_the_time_limit_leaves_is_pinned_in_turns_while_loads_continue(store):
+def test_what_the_time_limit_leaves_is_pinned_while_loads_continue(store):
     engine = Engine(store)
-    with turn_of_another_gpu(store):
-        assert not engine.gpu.pin(engine.client, timeout=0)
-        engine.load_and_save()
+    assert not engine.gpu.pin(engine.client, timeout=0)
+    engine.load_and_save()
     eventually(lambda: engine.load() or engine.gpu.direct_bytes)
     assert max(pieces(store).values()) == PIECE
 
 
-def test_a_start_does_not_hurry_beside_an_engine_that_serves(store):
+def test_a_start_pins_everything_beside_an_engine_that_serves(store):
     serving = Engine(store)
     assert serving.gpu.pin(serving.client)
-    serving.load()
     starting = Engine(store)
-    with turn_of_another_gpu(store):
-        assert not starting.gpu.pin(starting.client, timeout=3600)
+    serving.load()
+    assert starting.gpu.pin(starting.client, timeout=3600)
+    starting.load()
+    assert starting.gpu.direct_bytes == BYTES
 
 
-def test_removed_files_are_unpinned_in_turns_and_a_start_needs_no_server(store):
+def test_removed_files_are_unpinned_and_a_start_needs_no_server(store):
     engine = Engine(store)
     assert engine.gpu.pin(engine.client)
-    with turn_of_another_gpu(store):
-        store.lose_memory()
-        eventually(lambda: engine.gpu.pinned_bytes == 0, 60)
-    eventually(lambda: not pieces(store))
+    store.lose_memory()
+    eventually(lambda: engine.gpu.pinned_bytes == 0 and not pieces(store), 60)
     assert not engine.gpu.pin(engine.client, timeout=3600)
 
 

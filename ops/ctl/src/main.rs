@@ -28,6 +28,7 @@ mod discovery;
 mod doctor;
 mod encryption;
 mod failure;
+mod gpu_copies;
 mod key;
 mod kvkeepd;
 mod live;

@@ -12,7 +12,7 @@ use crate::output::{cell, fields, millis, rows, table};
 use crate::plain_blocks::BlockEncryption;
 use crate::server::Server;
 use crate::units::{counted, percent};
-use crate::{cluster, show, transports};
+use crate::{cluster, gpu_copies, show, transports};
 
 /// How each connector learns the time per token, by the beginning of the memory layout that it registers. The first match counts.
 const TIMING_ADVICE: [(&str, &str); 5] = [
@@ -74,6 +74,9 @@ pub async fn run(server: &Server) -> Outcome {
     }
     if let Some(found) = &s.transports {
         status["transports"] = transports::to_json(found);
+    }
+    if let Some(copies) = gpu_copies::to_json(&s) {
+        status["gpu_copies"] = copies;
     }
     if server.out.json {
         status["counters"] = json!(stats.counters);
@@ -228,6 +231,7 @@ fn text(status: &Value) -> String {
         lines.push(vec!["TCP".to_owned(), format!("blocks travel {summary}")]);
     }
     lines.extend(status.get("transports").into_iter().flat_map(transports::lines));
+    lines.extend(status.get("gpu_copies").into_iter().flat_map(gpu_copies::lines));
     let warnings = status["warnings"].as_array().into_iter().flatten();
     lines.extend(warnings.map(|warning| vec!["warning".to_owned(), cell("warning", warning)]));
     text += &format!("\n{}", rows(lines));
@@ -247,6 +251,7 @@ fn text(status: &Value) -> String {
         "warnings",
         "tiers",
         "transports",
+        "gpu_copies",
         "blocks_over_tcp",
         "uptime_ms",
     ];

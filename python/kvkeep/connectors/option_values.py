@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 from collections.abc import Mapping
 from typing import Any
@@ -9,6 +10,7 @@ from typing import Any
 from .. import _native
 
 _MAX_MICROSECONDS = 2**32 - 1
+_MAX_FACTOR = 100
 
 
 class Default(float):
@@ -39,6 +41,14 @@ def microseconds(name: str, value: object) -> int:
             'write microseconds, or add a unit, as in "0.25ms"'
         )
     return round(exact)
+
+
+def factor(name: str, value: object) -> float:
+    """Reads a number from 0 to 100. Raises ValueError."""
+    with contextlib.suppress(ValueError):
+        if 0 <= (number := float(str(value))) <= _MAX_FACTOR:
+            return number
+    raise ValueError(f"kvkeep's option {name}: {value!r} is not a number from 0 to {_MAX_FACTOR}")
 
 
 def names(name: str, value: object) -> tuple[str, ...]:

@@ -7,7 +7,7 @@ from dataclasses import Field, dataclass, field, fields
 from typing import Any, Self
 
 from .. import _deprecated
-from .option_values import Default, microseconds, names, seconds, switch
+from .option_values import Default, factor, microseconds, names, seconds, switch
 
 
 @dataclass(frozen=True)
@@ -59,6 +59,8 @@ def _value(option: Field, given: Any) -> Any:
         return seconds(option.name, given)
     if option.name == "prefill_us_per_token":
         return microseconds(option.name, given)
+    if option.name.endswith("_factor"):
+        return factor(option.name, given)
     if isinstance(option.default, tuple):
         return names(option.name, given)
     return switch(option.name, given) if isinstance(option.default, bool) else given

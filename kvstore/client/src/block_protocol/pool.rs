@@ -92,6 +92,11 @@ impl Pool {
         self.idle.lock().clear();
     }
 
+    /// Returns the address of new connections.
+    pub(crate) fn address(&self) -> Option<Address> {
+        self.address.read().0.clone()
+    }
+
     /// Borrows a connection. Returns the answer to the hello if the connection is new.
     pub(crate) async fn borrow(&self, config: &ClientConfig) -> Result<(PooledConnection<'_>, Option<Arc<Greeting>>)> {
         // Each waiting call has a deadline, which limits the queue.

@@ -86,7 +86,7 @@ use std::time::Duration;
 pub use config::{EngineConfig, MAX_IN_FLIGHT, MAX_QUEUES};
 pub use describe::{Description, RegionState};
 pub use events::{Events, NextEvents};
-pub use gpu_start::pin_before_serving;
+pub use gpu_start::{page_tables, pin_before_serving, pin_while};
 pub use io::EngineCounters;
 pub use listing::namespaces;
 pub use queue::{Completion, DeadlineKind, Outcome, QueueLengths, Ticket};

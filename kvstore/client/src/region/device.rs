@@ -158,6 +158,11 @@ pub trait Device: Send + Sync + fmt::Debug {
         None
     }
 
+    /// Returns the size of the device's own memory. `None`: unknown.
+    fn total_bytes(&self) -> Option<u64> {
+        None
+    }
+
     /// Checks with a few copies that the device can use the server's memory, and waits for them.
     ///
     /// # Errors

@@ -9,18 +9,19 @@
 use std::any::Any;
 use std::path::Path;
 use std::ptr::NonNull;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use kvkeep_core::{Error as CoreError, ErrorKind as CoreKind};
 use parking_lot::Mutex;
-use tokio::sync::{RwLock, Semaphore};
+use tokio::sync::{Notify, RwLock, Semaphore};
 use tokio::time::Instant;
 
 use super::cancel_flags::CancelFlags;
 use super::chunks::{ChunkPool, StagingChunk};
 use super::device::{CopyEnd, CopyRun, Device, DeviceCopy, DeviceEvent, Direction, Gate, StridedRun};
+use super::gpu_link::{CopiedBytes, GpuLink};
 use super::gpu_tier::{GpuTierClient, Reservation, agent_socket};
 use super::loan::BorrowedSlots;
 use super::pinned_files::PinnedFiles;
@@ -32,6 +33,9 @@ use crate::process;
 pub const STAGING_BYTES: usize = 256 << 20;
 /// Size of a chunk of it.
 pub const CHUNK_BYTES: usize = 16 << 20;
+/// The default of [`StagedDevice::set_pin_pause_factor`], which is that of vLLM's own offloading.
+pub const PIN_PAUSE_FACTOR: f64 = 2.0;
+const MAX_PIN_PAUSE_FACTOR: f64 = 100.0;
 /// Number of chunks that one call can use at the same time, unless [`window`] allows more.
 pub(crate) const MAX_CHUNKS: usize = 8;
 /// Time between two checks whether the GPU has reached a call.
@@ -62,7 +66,9 @@ pub struct StagedDevice {
     tiers: Mutex<Vec<Arc<GpuTierClient>>>,
     /// `None`: direct copies are off.
     pinned: Option<Arc<PinnedFiles>>,
-    direct_bytes: AtomicU64,
+    copied: CopiedBytes,
+    /// One for each client that has used the GPU.
+    links: Mutex<Vec<Weak<GpuLink>>>,
     /// Limits the chunks that the server fills at the same time. More of them than processors would delay the first full chunk, and the
     /// GPU would wait for it.
     pub(crate) fills: Semaphore,
@@ -181,8 +187,8 @@ impl StagedDevice {
         if let Err(error) = &registration {
             tracing::warn!(%error, "host memory is not registered with the GPU, so copies are slow");
         }
-        let pinned =
-            (registration.is_ok() && max_pinned_bytes > 0).then(|| PinnedFiles::new(&device, max_pinned_bytes));
+        let pinned = (registration.is_ok() && max_pinned_bytes > 0)
+            .then(|| PinnedFiles::new(&device, max_pinned_bytes, PIN_PAUSE_FACTOR));
         if let Some(Err(error)) = &pinned {
             tracing::warn!(%error, "the trial of direct copies has failed, so the processor copies all blocks for the GPU");
         }
@@ -193,7 +199,8 @@ impl StagedDevice {
             process: process::current(),
             tiers: Mutex::default(),
             pinned: pinned.and_then(Result::ok),
-            direct_bytes: AtomicU64::new(0),
+            copied: CopiedBytes::default(),
+            links: Mutex::default(),
             reserving: RwLock::new(()),
             fills: Semaphore::new(process::processors().min(window(count))),
         }))
@@ -226,7 +233,47 @@ impl StagedDevice {
 
     /// Returns the bytes that the GPU has copied straight from and to the server's memory.
     pub fn direct_bytes(&self) -> u64 {
-        self.direct_bytes.load(Ordering::Relaxed)
+        self.copied.direct.load(Ordering::Relaxed)
+    }
+
+    /// Returns the bytes that it has copied through the chunks instead.
+    pub fn staged_bytes(&self) -> u64 {
+        self.copied.staged.load(Ordering::Relaxed)
+    }
+
+    /// Says that the engine runs a step, as each get and put does too. For about a second, all GPUs of its server then pause between
+    /// the calls that pin memory, because those hold up the engine's own calls of the driver.
+    pub fn note_step(&self) {
+        self.pinned_files().into_iter().for_each(|files| files.pacer.note_step());
+    }
+
+    /// Sets the length of these pauses, as a multiple of each call. Those between the calls that unpin memory are a quarter as long.
+    ///
+    /// # Errors
+    /// `invalid_argument` unless it is between 0 and 100.
+    pub fn set_pin_pause_factor(&self, factor: f64) -> Result<()> {
+        if !(0.0..=MAX_PIN_PAUSE_FACTOR).contains(&factor) {
+            return Err(Error::invalid("pin_pause_factor must be a number from 0 to 100").with("value", factor));
+        }
+        self.pinned_files().into_iter().for_each(|files| files.pacer.set_factor(factor));
+        Ok(())
+    }
+
+    /// Returns the link with a client. If there is none, `start` gets a new one, except in a forked child.
+    pub(crate) fn link(&self, client: Weak<dyn Any + Send + Sync>, start: impl FnOnce(Arc<GpuLink>)) -> Arc<GpuLink> {
+        let new = |client| Arc::new(GpuLink { client, unreported: CopiedBytes::default(), lacks_file: Notify::new() });
+        if process::current() != self.process {
+            return new(client);
+        }
+        let mut links = self.links.lock();
+        links.retain(|link| link.strong_count() > 0);
+        if let Some(link) = links.iter().filter_map(Weak::upgrade).find(|link| link.client.ptr_eq(&client)) {
+            return link;
+        }
+        let link = new(client);
+        links.push(Arc::downgrade(&link));
+        start(Arc::clone(&link));
+        link
     }
 
     /// `None`: direct copies are off, or this is a forked child.
@@ -317,7 +364,7 @@ impl StagedDevice {
     pub(crate) async fn copy_chunk(
         self: &Arc<Self>,
         (chunk, borrowed): (&Arc<StagingChunk>, &Arc<BorrowedSlots>),
-        direction: Direction,
+        (direction, link): (Direction, &GpuLink),
         parts: &[StagedPart<'_>],
         order: &DeviceOrder,
         tier: Option<&Arc<Reservation>>,
@@ -330,8 +377,11 @@ impl StagedDevice {
         // SAFETY: the creator of a slice promises that nobody else uses its memory during a call. `owner` keeps the chunk and the slots.
         let end = unsafe { self.copy(direction, strided, within, order, owner, until).await }?;
         if end == CopyEnd::Copied {
-            let bytes = parts.iter().filter(|part| part.lent.is_some()).map(|part| part.bytes).sum();
-            self.direct_bytes.fetch_add(bytes, Ordering::Relaxed);
+            let bytes =
+                |is_lent| parts.iter().filter(|part| part.lent.is_some() == is_lent).map(|part| part.bytes).sum();
+            let (direct, staged) = (bytes(true), bytes(false));
+            self.copied.add(direct, staged);
+            link.unreported.add(direct, staged);
         }
         Ok(end)
     }

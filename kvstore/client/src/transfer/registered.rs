@@ -27,7 +27,7 @@ use crate::region::cancel_flags::CallCancelFlag;
 use crate::region::loan::BorrowedSlots;
 use crate::region::mapped::{self, MappedPart, PageTable};
 use crate::region::{MemorySlice, Region};
-use crate::transfer::pinning::pin_new_files;
+use crate::transfer::pinning::link;
 use crate::transfer::socket::sink::RegionSink;
 use crate::transfer::socket::striped::fetch_striped;
 use crate::transport::{BlockRequest, Safety, Tries, bounded};
@@ -397,7 +397,7 @@ impl Client {
             borrowed.give_back_unused();
             false
         };
-        staged.into_iter().for_each(|staged| pin_new_files(self, staged));
+        staged.into_iter().for_each(|staged| link(self, staged).lacks_file.notify_one());
         if let (Some(staged), Some(server)) = (staged, shared.socket())
             && let Some(tier) = staged.tier(&server, &shared.hello().tenant)
         {

@@ -240,6 +240,7 @@ impl InspectApi {
             session_problems: health.own,
             not_ready: self.readiness.obstacle(),
             durations: self.telemetry.durations.to_proto(),
+            gpus: self.telemetry.gpu_pinning.to_proto(|tenant| self.catalogue.tenant_name(tenant)),
             ..figures
         })
     }

@@ -390,6 +390,8 @@ impl Api {
         released += self.blocks.abandon(call.caller, request.reservation_ids.into_iter().map(ReservationId));
         let counters = &self.telemetry.counters;
         counters.unvouched_tokens.add(u64::from(request.unvouched_tokens));
+        counters.gpu_direct_bytes.add(request.gpu_direct_bytes);
+        counters.gpu_staged_bytes.add(request.gpu_staged_bytes);
         if let Some(holes) = request.holes {
             counters.hole_outage_tokens.add(u64::from(holes.outage_tokens));
             counters.hole_hashing_tokens.add(u64::from(holes.hashing_tokens));

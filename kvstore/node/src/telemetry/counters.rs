@@ -96,6 +96,10 @@ kvkeep_store::counters! {
     hole_hashing_tokens => "kvkeep_hole_hashing_tokens_total",
     /// Tokens of SGLang or LMCache that the server refused, and that could not be saved later.
     hole_refused_tokens => "kvkeep_hole_refused_tokens_total",
+    /// Bytes that GPUs have copied straight from and to the DRAM tier, as their engines report them.
+    gpu_direct_bytes => "kvkeep_gpu_direct_bytes_total",
+    /// Bytes that GPUs have copied through a buffer of their engine instead.
+    gpu_staged_bytes => "kvkeep_gpu_staged_bytes_total",
     /// Lookups and touches that were written to the trace (`record.dir`).
     recorded_prompts => "kvkeep_recorded_prompts_total",
     /// Lookups and touches that are missing in the trace, because its disk was too slow or a write failed.

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 /// Maximum number of GPUs.
 const MAX_GPUS: usize = 64;
 /// Maximum length of the identity of a GPU.
-const MAX_GPU_BYTES: usize = 64;
+pub(super) const MAX_GPU_BYTES: usize = 64;
 /// An agent reports at least once a minute. Without a report for this time, it has ended.
 const MAX_AGE: Duration = Duration::from_secs(180);
 

@@ -11,7 +11,7 @@ use super::Telemetry;
 use super::counters::NodeCounters;
 use super::durations::DURATIONS;
 use super::traffic::{ModelCounters, TenantModel};
-use super::{gpu_tiers, plan_check, quota_metrics};
+use super::{gpu_pinning, gpu_tiers, plan_check, quota_metrics};
 
 /// Name, description and value of a gauge of the whole node.
 pub(crate) type NodeGauge = (&'static str, &'static str, u64);
@@ -84,7 +84,7 @@ impl Telemetry {
         for (name, help, _) in gauges {
             metrics::describe_gauge!(*name, help.trim_start());
         }
-        for (name, help) in [quota_metrics::GAUGES, plan_check::GAUGES].concat() {
+        for (name, help) in [quota_metrics::GAUGES, plan_check::GAUGES, gpu_pinning::GAUGES].concat() {
             metrics::describe_gauge!(name, help);
         }
         metrics::describe_histogram!(DURATIONS.0, DURATIONS.1);
@@ -103,6 +103,7 @@ impl Telemetry {
         }
         gauges.iter().for_each(|&(name, _, value)| metrics::gauge!(name).set(value as f64));
         self.gpu_tiers.publish();
+        self.gpu_pinning.publish(|tenant| self.tenant_name(tenant));
         self.publish_plan();
         self.quota_metrics.publish(&self.blocks.quotas.usage(), |tenant| self.tenant_name(tenant));
         for (tenant, model, counters) in self.models() {

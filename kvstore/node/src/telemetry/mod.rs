@@ -1,6 +1,6 @@
 //! What a node reports about itself.
 //!
-//! `counters`, `durations`, `traffic`, `quota_metrics` and `gpu_tiers` have the numbers, and `metrics` publishes them.
+//! `counters`, `durations`, `traffic`, `quota_metrics`, `gpu_pinning` and `gpu_tiers` have the numbers, and `metrics` publishes them.
 //! `compute_times` remembers how fast the engines compute. `request_log`, `top_labels` and `slow_log` explain single calls, and
 //! `traces` sends their durations to a collector. For capacity `planning`, `recorder` writes the prompts to files, and
 //! `plan_check` compares each day with a plan.
@@ -9,6 +9,7 @@ pub mod by_tier;
 mod compute_times;
 pub(crate) mod counters;
 pub mod durations;
+mod gpu_pinning;
 pub(crate) mod gpu_tiers;
 pub(crate) mod metrics;
 pub(crate) mod plan_check;
@@ -33,6 +34,7 @@ use by_tier::ByTier;
 use compute_times::ComputeTimes;
 use counters::NodeCounters;
 use durations::RequestDurations;
+use gpu_pinning::PinningReports;
 use gpu_tiers::GpuTiers;
 use plan_check::PlanCheck;
 use quota_metrics::QuotaMetrics;
@@ -72,6 +74,8 @@ pub(crate) struct Telemetry {
     pub slow_calls: SlowCalls,
     /// The tiers `gpu` of this host.
     pub gpu_tiers: GpuTiers,
+    /// How much of the arena the GPUs of this host have page-locked.
+    pub gpu_pinning: PinningReports,
     /// Spans for a collector. `None`: the configuration has none.
     pub traces: Option<Arc<Traces>>,
     /// Writes the prompts to a trace. `None`: the configuration has no folder for it.
@@ -104,6 +108,7 @@ impl Telemetry {
             compute_times: Arc::new(ComputeTimes::open(&config.data_dir)),
             slow_calls: SlowCalls::new(&config.log),
             gpu_tiers: GpuTiers::default(),
+            gpu_pinning: PinningReports::default(),
             traces,
             recorder,
             plan_check,

@@ -292,6 +292,7 @@ async fn scraped() -> String {
                 .gpu_tiers
                 .report(kvkeep_core::TenantId(0), v1::ReportGpuRequest { gpu: "0".into(), ..Default::default() })
                 .unwrap();
+            node.telemetry.gpu_pinning.report(TenantId(0), "0".into(), 0, 0);
             node.telemetry.traffic.of(&crate::telemetry::traffic::tests::namespace(0, "m"));
             let quota = TenantQuota { tenant: TenantId(0), bytes: [Some(1), Some(1)] };
             #[expect(clippy::disallowed_methods, reason = "the recorder of this thread cannot await")]

@@ -244,7 +244,7 @@ class KVKeepConnector(KVConnectorBase_V1, SupportsHMA, metaclass=guard.Guarded):
         config = (self._vllm_config, self._kv_cache_config, self._kv_caches)
         try:
             placed = placement.placement_of(
-                *config, self._shape, self._options.share_memory, self._options.direct_copies
+                *config, self._shape, self._options.share_memory, self._options.direct_copies, self._options.pin_pause_factor
             )
         except (ValueError, kvkeep.Error) as e:
             self._problem = str(e)

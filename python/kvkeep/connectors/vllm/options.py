@@ -34,6 +34,8 @@ class Options(ConnectorOptions):
     """The blocks of sessions survive a power cut, but can be evicted."""
     trusted_connectors: tuple[str, ...] = ()
     """Further connectors that deliver what this engine would compute, by their `kv_connector`. See `provenance`."""
+    pin_pause_factor: float = 2.0
+    """While an engine runs steps, each call that page-locks the server's memory is followed by a pause this many times as long."""
 
     def __post_init__(self) -> None:
         residence_of(self.locality)

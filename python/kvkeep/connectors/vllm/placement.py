@@ -67,6 +67,7 @@ def placement_of(
     shape: Shape,
     share: bool,
     direct_copies: bool = True,
+    pin_pause_factor: float = 2.0,
 ) -> Placement:
     """`kv_caches`: the tensors by layer. Raises Unsupported if they cannot be copied."""
     groups = [kv_cache_config.kv_cache_groups[group.number] for group in shape.groups]
@@ -81,7 +82,7 @@ def placement_of(
         if (number := gpu.number_of(device)) is not None:
             _check_gpu(vllm_config)
             block_bytes = sum(max(group.stage_bytes) * group.pieces for group in shape.groups)
-            memory = gpu.GpuMemory(number, allocations, block_bytes, direct_copies)
+            memory = gpu.GpuMemory(number, allocations, block_bytes, direct_copies, pin_pause_factor)
             regions = memory.regions
         elif device.type != "cpu":
             raise Unsupported(

@@ -212,6 +212,8 @@ class WorkerSide:
 
     def prepare_loads(self, step: Step) -> None:
         """Runs after vLLM has submitted the last step, and before it submits this one. The copies of loads do not wait for this step."""
+        if self._memory is not None and not step.idle:
+            self._memory.note_step()
         if self._unbegun is not step.saves:
             # vLLM finishes no step of a pooling model with speculation. The scheduler repeats these saves.
             for save in self._unbegun:

@@ -27,7 +27,9 @@ async fn files_are_for_their_tenant_on_this_host_and_only_writers_may_change_the
         connection
     };
     let list =
-        async |connection: &mut RawBlock| match answer(connection, Message::ListFiles(v1::ListFilesRequest {})).await {
+        async |connection: &mut RawBlock| match answer(connection, Message::ListFiles(v1::ListFilesRequest::default()))
+            .await
+        {
             Some(Message::ListFilesReply(reply)) => Some((reply.files, reply.writable)),
             _ => None,
         };
@@ -55,5 +57,5 @@ async fn files_are_for_their_tenant_on_this_host_and_only_writers_may_change_the
 async fn clients_over_tcp_learn_of_no_files() {
     let node = Node::start(Options::default());
     let mut remote = RawBlock::tcp(&node).await.greeted(InstanceId([1; 16])).await;
-    assert_eq!(answer(&mut remote, Message::ListFiles(v1::ListFilesRequest {})).await, None);
+    assert_eq!(answer(&mut remote, Message::ListFiles(v1::ListFilesRequest::default())).await, None);
 }

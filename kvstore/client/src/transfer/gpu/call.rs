@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use kvkeep_core::ids::Version;
 
+use crate::region::gpu_link::GpuLink;
 use crate::region::gpu_tier::{Reservation, Slot};
 use crate::region::staging::{DeviceOrder, StagedDevice};
 use crate::transfer::staging::StagedCall;
@@ -11,6 +12,7 @@ use crate::transfer::staging::StagedCall;
 /// The common arguments of all steps of a call.
 pub(super) struct DeviceCall<'a> {
     pub(super) staged: &'a Arc<StagedDevice>,
+    pub(super) link: Arc<GpuLink>,
     pub(super) order: &'a DeviceOrder,
     /// Slots in the tier `gpu`. `None`: the call does not use the tier.
     pub(super) tier: Option<Arc<Reservation>>,

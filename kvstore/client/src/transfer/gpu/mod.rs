@@ -31,7 +31,7 @@ use crate::region::chunks::divide;
 use crate::region::device::{CopyEnd, Direction};
 use crate::region::gpu_tier::{GpuTierClient, Reservation, Slot};
 use crate::region::staging::{FencedAtEnd, StagedDevice, StagedPart, runs};
-use crate::transfer::pinning::{note_transfer, pin_new_files};
+use crate::transfer::pinning::link;
 
 /// A part that a get reads into the memory of a GPU.
 #[derive(Clone, Copy)]
@@ -57,7 +57,7 @@ impl Namespace {
     ) -> BoxFuture<'a, Result<Vec<GetResult>>> {
         Box::pin(async move {
             let Some(staged) = device_of(buffers.iter())? else { return Ok(Vec::new()) };
-            note_transfer(&self.client, staged);
+            staged.note_step();
             let staging = StagedCall::begin(self, call, lease);
             let fenced = FencedAtEnd(call.order.clone().unwrap_or_default());
             let parts =
@@ -69,7 +69,7 @@ impl Namespace {
                 Some((tier, request)) if !tier.is_paused() => self.reserve_current(&tier, request, call).await,
                 _ => None,
             };
-            let state = DeviceCall { staged, order: &fenced.0, tier, staging };
+            let state = DeviceCall { staged, link: link(&self.client, staged), order: &fenced.0, tier, staging };
 
             let item = |(index, (item, buffer))| DeviceItem { index, item, buffer, slot: state.slot(index) };
             let in_tier =
@@ -141,13 +141,13 @@ impl Namespace {
             })
             .collect();
         if hits.iter().any(|hit| hit.lent.is_none()) {
-            pin_new_files(&self.client, state.staged);
+            state.link.lacks_file.notify_one();
         }
         let ended = state
             .staged
             .copy_chunk(
                 (&chunk, &borrowed),
-                Direction::Load,
+                (Direction::Load, &state.link),
                 &hits,
                 state.order,
                 state.tier.as_ref(),
@@ -178,7 +178,7 @@ impl Namespace {
     ) -> BoxFuture<'a, Result<Vec<PartOutcome>>> {
         Box::pin(async move {
             let Some(staged) = device_of(put.parts().map(|part| &part.data))? else { return Ok(Vec::new()) };
-            note_transfer(&self.client, staged);
+            staged.note_step();
             let staging = StagedCall::begin(self, call, None);
             let fenced = FencedAtEnd(call.order.clone().unwrap_or_default());
             let chunks = chunks(put.blocks.iter().map(PutBlock::byte_count), staged)?;
@@ -194,7 +194,7 @@ impl Namespace {
                 Some((tier, request)) => tier.reserve(request).await,
                 None => None,
             };
-            let state = DeviceCall { staged, order: &fenced.0, tier, staging };
+            let state = DeviceCall { staged, link: link(&self.client, staged), order: &fenced.0, tier, staging };
             let saves = transfer_chunks(&chunks, staged.window(), |chunk| save_chunk(self, &state, put, chunk));
             let saved = saves.await;
             outcomes_of_chunks(put, chunks, saved)

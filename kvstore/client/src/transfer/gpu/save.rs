@@ -23,7 +23,6 @@ use crate::region::chunks::StagingChunk;
 use crate::region::device::{CopyEnd, Direction};
 use crate::region::loan::BorrowedSlots;
 use crate::region::staging::StagedPart;
-use crate::transfer::pinning::pin_new_files;
 use crate::transfer::progress::PutProgress;
 use crate::transfer::reserve::{ReleasedAtEnd, is_throttled, read_commit, read_reserve};
 use crate::transport::{BlockRequest as _, Tries, bounded};
@@ -113,7 +112,7 @@ impl ChunkSave<'_> {
             self.commit(&in_arena, &mut outcomes).await?;
         }
         if !in_chunk.is_empty() {
-            pin_new_files(client, self.state.staged);
+            self.state.link.lacks_file.notify_one();
             let put = self.put.staged(asked.start..asked.start + granted, places);
             chunk.lend(self.store(put, &in_chunk, &mut outcomes)).await?;
         }
@@ -153,8 +152,11 @@ impl ChunkSave<'_> {
     }
 
     async fn copy(&self, memory: (&Arc<StagingChunk>, &Arc<BorrowedSlots>), parts: &[StagedPart<'_>]) -> Result<()> {
-        let DeviceCall { staged, order, tier, staging, .. } = self.state;
-        let error = match staged.copy_chunk(memory, Direction::Save, parts, order, tier.as_ref(), staging.until).await {
+        let DeviceCall { staged, link, order, tier, staging } = self.state;
+        let error = match staged
+            .copy_chunk(memory, (Direction::Save, link), parts, order, tier.as_ref(), staging.until)
+            .await
+        {
             Ok(CopyEnd::Copied) => return Ok(()),
             Ok(CopyEnd::Refused) => {
                 Error::new(ErrorKind::Cancelled, "the put was cancelled before the GPU had copied its blocks")

@@ -12,7 +12,7 @@ use kvkeep_core::{Error, ErrorKind, RequestId, Result};
 use kvkeep_proto::v1;
 use kvkeep_proto::v1::envelope::Message;
 use kvkeep_proto::v1::{CallContext, Envelope};
-use kvkeep_store::{Caller, failpoint, loans};
+use kvkeep_store::{Caller, failpoint};
 use kvkeep_wire::convert;
 use kvkeep_wire::frame::{self, Head, MAX_SUM_BYTES};
 use kvkeep_wire::reader::FrameReader;
@@ -320,10 +320,7 @@ impl ConnectionReader {
             Message::Locate(_) => Err(may_not_map()),
             Message::OpenFile(m) => self.open_file(number, hello, m).await,
             Message::ListFiles(_) | Message::ReserveOnLoan(_) if !may_map => Err(may_not_map()),
-            Message::ListFiles(_) => {
-                let (files, writable) = (loans::files_of(&api.blocks, hello.tenant), loan::may_write(hello));
-                Ok(Some(Message::ListFilesReply(v1::ListFilesReply { files, writable })))
-            }
+            Message::ListFiles(m) => Ok(Some(Message::ListFilesReply(loan::list_files(&api, hello, m)))),
             Message::ReserveOnLoan(m) => {
                 let mut reserve = m.reserve.unwrap_or_default();
                 let call = open(&mut reserve.ctx)?;

@@ -9,7 +9,7 @@ use kvkeep_proto::v1;
 use kvkeep_proto::v1::envelope::Message;
 use kvkeep_proto::v1::part_answer::Answer;
 use kvkeep_store::Caller;
-use kvkeep_store::loans::{SlotLoan, files_of};
+use kvkeep_store::loans::{SlotLoan, files_of, memory_of};
 use kvkeep_store::reservations::ReservationId;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::UnixStream;
@@ -30,6 +30,14 @@ pub type ReplyWithLoan = (Message, Option<OwnedFd>);
 /// Whether a client may write to the arena. Root and the server's user could open its files themselves.
 pub fn may_write(hello: &ClientHello) -> bool {
     matches!(hello.via, Via::Unix { uid, .. } if is_own_user(uid)) && hello.role.includes(Role::Write)
+}
+
+/// Lists the files of the client's tenant, and notes how much of them its GPU has page-locked.
+pub fn list_files(api: &Api, hello: &ClientHello, request: v1::ListFilesRequest) -> v1::ListFilesReply {
+    let memory = memory_of(&api.blocks, hello.tenant, request.claim && hello.role.includes(Role::Write));
+    api.telemetry.gpu_pinning.report(hello.tenant, request.gpu, request.pinned_bytes, memory.file_bytes);
+    let files = files_of(&api.blocks, hello.tenant);
+    v1::ListFilesReply { files, writable: may_write(hello), share_bytes: memory.share_bytes }
 }
 
 /// A loan whose reply has not been sent yet.

@@ -3,7 +3,7 @@
 import contextlib
 import itertools
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 FLAG = "--shutdown-timeout"
@@ -21,16 +21,16 @@ def is_flag(argument: str) -> bool:
     return name.startswith("--shu") and FLAG.startswith(name)
 
 
-def given_in(arguments: Sequence[str]) -> str | None:
+def given_in(arguments: Sequence[str], is_wanted: Callable[[str], bool] = is_flag) -> str | None:
     """Returns the value that vLLM would use: the last on the command line, or else the one in its `--config`."""
     in_file = None
     in_flag = None
     for argument, following in itertools.pairwise([*arguments, ""]):
         name, is_pair, value = argument.partition("=")
-        if is_flag(argument):
+        if is_wanted(argument):
             in_flag = value if is_pair else following
         elif name == "--config":
-            in_file = _in_config(value if is_pair else following)
+            in_file = _in_config(value if is_pair else following, is_wanted)
     return in_file if in_flag is None else in_flag
 
 
@@ -43,7 +43,7 @@ def seconds_of(given: str | None) -> int:
     return int(given)
 
 
-def _in_config(path: str) -> str | None:
+def _in_config(path: str, is_wanted: Callable[[str], bool]) -> str | None:
     try:
         import yaml
     except ImportError:
@@ -52,6 +52,6 @@ def _in_config(path: str) -> str | None:
     # vLLM explains what is wrong with a file.
     with contextlib.suppress(OSError, ValueError, AttributeError, yaml.YAMLError):
         for name, value in yaml.safe_load(Path(path).read_text()).items():
-            if is_flag(f"--{name}"):
+            if is_wanted(f"--{name}"):
                 return str(value)
     return None

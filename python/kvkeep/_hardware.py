@@ -9,6 +9,7 @@ import platform
 import re
 import subprocess
 from pathlib import Path
+from typing import Any
 
 from . import _programs
 
@@ -37,14 +38,19 @@ def platform_without_cuda() -> str | None:
     return next((name for kind, name in (("hip", "ROCm"), ("xpu", "XPU")) if torch_build(kind)), None)
 
 
-def has_integrated_gpu() -> bool:
-    """Whether a GPU uses the host's memory. Another process asks the driver, because this one forks later."""
+def gpus() -> list[dict[str, Any]]:
+    """Describes the GPUs with CUDA. Another process asks the driver, because this one forks later."""
     command = [_programs.find("kvkeep-agent") or "kvkeep-agent", "probe", "--json"]
     try:
         probe = subprocess.run(command, capture_output=True, check=True, timeout=_PROBE_SECONDS)
-        return any(gpu.get("integrated") for gpu in json.loads(probe.stdout)["gpus"])
+        return list(json.loads(probe.stdout)["gpus"])
     except (OSError, subprocess.SubprocessError, ValueError):
-        return False
+        return []
+
+
+def has_integrated_gpu() -> bool:
+    """Whether a GPU uses the host's memory."""
+    return any(gpu.get("integrated") for gpu in gpus())
 
 
 def may_have_fast_link() -> bool:

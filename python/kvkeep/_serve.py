@@ -18,8 +18,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NoReturn
 
-from . import _drain, _hardware, _native, _offloading, _programs, _running, _vllm
-from .connectors.option_values import session_option
+from . import _drain, _hardware, _native, _offloading, _programs, _running, _utilization, _vllm
+from .connectors.option_values import session_option, switch
 
 ABOUT = """\
 Starts vLLM with KVKeep as its external KV cache. The model and all other flags go to `vllm serve`.
@@ -158,6 +158,10 @@ def _serve_with_cache(flags: argparse.Namespace, for_vllm: Sequence[str], variab
     else:
         sessions = flags.sessions or "cached (with --persistent, their KV cache survives a power cut)"
         lines += [("sessions", f"{sessions}. A request names its own in the header X-Session-ID")]
+        if _has_direct_copies(flags) and (utilization := _utilization.lowered_for(client, for_vllm)):
+            launch.arguments[-2:-2] = [_utilization.FLAG, f"{utilization:.2f}"]
+            why = f"leaves room to page-lock the dram. Set {_utilization.FLAG} yourself to override it"
+            lines += [("GPU", f"a utilization of {utilization:.2f} {why}")]
     lines += [("engine", str(Launch(masked(launch.arguments), launch.environment)))]
     if has_flag(for_vllm, "--kv-events-config") and not has_flag(for_vllm, "--enable-scale-out"):
         lines += [("routers", "vllm-router routes chats by their prefix only if you add --enable-scale-out")]
@@ -166,6 +170,13 @@ def _serve_with_cache(flags: argparse.Namespace, for_vllm: Sequence[str], variab
     second = None if _asked_sessions(flags) else _vllm.SecondStart(for_vllm, replaced)
     private_server = client.endpoint if client.endpoint.startswith("local:") else None
     _vllm.become(launch.arguments, os.environ | launch.environment, second, private_server)
+
+
+def _has_direct_copies(flags: argparse.Namespace) -> bool:
+    try:
+        return not _is_for_cpus() and switch("direct_copies", _options(flags.option).get("direct_copies", True))
+    except ValueError as e:
+        raise ServeError(str(e)) from None
 
 
 def names_kvkeep(for_vllm: Sequence[str]) -> bool:

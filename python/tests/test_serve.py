@@ -2,6 +2,7 @@
 
 import argparse
 import ast
+import itertools
 import json
 import os
 import re
@@ -150,6 +151,44 @@ def test_only_an_integrated_gpu_makes_the_default_arena_small(monkeypatch):
     assert 64 <= int(re.fullmatch(r"local:/data\?dram=(\d+)MiB&ready=\1MiB", endpoint_of(flags))[1]) <= 4096
     monkeypatch.setenv("FAKE_CUDA_INTEGRATED", "0")
     assert endpoint_of(flags) == "local:/data"
+
+
+def utilization_passed(serve, *flags, gpu_bytes=3 << 30, **variables):
+    gpu = integrated_gpu() | {"FAKE_CUDA_INTEGRATED": "0", "FAKE_CUDA_MEM": str(gpu_bytes)}
+    arguments = started(serve("model", "--dram=128MiB", "--nvme=off", *flags, **gpu | variables))["arguments"]
+    return [value for flag, value in itertools.pairwise(arguments) if flag == "--gpu-memory-utilization"]
+
+
+def test_the_utilization_is_lowered_only_if_page_locking_needs_it(serve):
+    assert utilization_passed(serve) == ["0.58"]
+    assert utilization_passed(serve, gpu_bytes=80 << 30) == []
+    assert utilization_passed(serve, FAKE_CUDA_INTEGRATED="1") == []
+    assert utilization_passed(serve, "--option=direct_copies=false") == []
+    assert utilization_passed(serve, "--gpu-memory-utilization", "0.9") == ["0.9"]
+
+
+@pytest.mark.parametrize(
+    ("release", "flags", "needs", "passed"),
+    [
+        ("0.36.0", [], (2 << 30, 0.96), 0.96),
+        ("0.36.1rc1", [], (5 << 30, 0.9), 0.9),
+        ("0.36.0", [], (400 << 20, 0.98), None),
+        ("0.36.0", ["--no-enable-extensible-kv-cache"], (2 << 30, 0.96), None),
+        ("0.32.0", [], (2 << 30, 0.96), None),
+        ("0.32.0", [], (7 << 30, 0.9), 0.9),
+        ("0.36.0", ["--gpu_memory_util=1"], (7 << 30, 0.9), None),
+        ("0.36.0", ["--device-memory-utilization", "1"], (7 << 30, 0.9), None),
+        ("0.36.0", ["--kv-cache-memory", "10G"], (7 << 30, 0.9), None),
+    ],
+)
+def test_the_utilization_never_exceeds_that_of_vllm_or_replaces_the_users(monkeypatch, release, flags, needs, passed):
+    from kvkeep import _utilization
+
+    monkeypatch.setattr(_utilization._hardware, "gpus", lambda: [{"integrated": False, "memory_bytes": 80 << 30}])
+    # No test can start a server with an arena of this size.
+    monkeypatch.setattr(_utilization._native, "_pinning_needs", lambda *_: needs)
+    monkeypatch.setattr(_utilization.importlib.metadata, "version", lambda _: release)
+    assert _utilization.lowered_for(kvkeep.Client("unix:/none"), ["model", *flags]) == passed
 
 
 def test_the_users_own_connector_and_flags_are_kept(serve, tmp_path):

@@ -66,13 +66,22 @@ fn check(function: &'static str, code: CudaCode) -> Result<()> {
         }
         false => (ErrorKind::Io, "the CUDA driver has refused a call"),
     };
+    Err(Error::new(kind, message).with("function", function).with("error", error_name(code)).with("code", code))
+}
+
+pub(crate) fn error_name(code: CudaCode) -> String {
     let mut name: *const c_char = std::ptr::null();
     // SAFETY: see the module. The driver returns a static text, or leaves the pointer unchanged.
     let name = unsafe {
         sys::cuGetErrorName(code, &mut name);
         if name.is_null() { c"unknown" } else { CStr::from_ptr(name) }
     };
-    Err(Error::new(kind, message).with("function", function).with("error", name.to_string_lossy()).with("code", code))
+    name.to_string_lossy().into_owned()
+}
+
+/// Returns an error for each function that has failed since the last call, even where KVKeep has ignored or bypassed that.
+pub(crate) fn take_errors() -> Vec<Error> {
+    sys::take_errors().into_iter().filter_map(|(function, code)| check(function, code).err()).collect()
 }
 
 /// Loads the driver. The result is the same in all later calls.
@@ -239,6 +248,10 @@ impl PrimaryContext {
         // SAFETY: see the module.
         check("cuDevicePrimaryCtxRetain", unsafe { sys::cuDevicePrimaryCtxRetain(&mut context, device) })?;
         Ok(Arc::new(Self { device, context, fast_calls }))
+    }
+
+    pub(crate) fn fast_calls(&self) -> &FastCalls {
+        &self.fast_calls
     }
 
     /// Makes the context current on this thread, until the result is dropped. Meanwhile, another thread can capture a graph. Otherwise, some

@@ -28,7 +28,7 @@ pub(crate) fn working_kernel(entered: &Entered) -> Result<Option<GatherKernel>> 
     if !entered.fast_calls().is_on(FastCall::Kernel) {
         return Ok(None);
     }
-    match GatherKernel::load(entered).and_then(|kernel| compare(entered, &kernel).map(|()| kernel)) {
+    match tested_kernel(entered) {
         Ok(kernel) => Ok(Some(kernel)),
         Err(error) if error.kind() == ErrorKind::Unavailable => {
             Err(error.with("restart_with", "KVKEEP_CUDA_AVOID=kernel"))
@@ -38,6 +38,10 @@ pub(crate) fn working_kernel(entered: &Entered) -> Result<Option<GatherKernel>> 
             Ok(None)
         }
     }
+}
+
+pub(crate) fn tested_kernel(entered: &Entered) -> Result<GatherKernel> {
+    GatherKernel::load(entered).and_then(|kernel| compare(entered, &kernel).map(|()| kernel))
 }
 
 /// Compares the whole memory, because the kernel must also leave the bytes between its runs alone.

@@ -9,6 +9,7 @@
 //!  └ serve.rs   its server for the engines of a host
 //! probe.rs      what this host has: driver, GPUs, GPUDirect Storage
 //! selftest.rs   random copies with faults; every byte is compared
+//!  └ trials.rs  tries each of the driver's calls before them, and reports its result
 //! ```
 //!
 //! All of it works without a driver: it then says that there is none.
@@ -26,3 +27,4 @@ mod self_test;
 pub mod selftest;
 pub mod serve;
 pub mod tier;
+pub mod trials;

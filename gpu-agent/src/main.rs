@@ -34,7 +34,7 @@ enum Command {
         "kvkeep-agent serve --gpu-bytes 20G --gpu 0,1 --endpoint local:/var/lib/kvkeep",
     ]))]
     Serve(ServeArgs),
-    /// Copy random bytes between host memory and a GPU, and compare them. The exit code is 1 after a wrong byte or a leak
+    /// Try each call of the CUDA driver, and compare random copies with a GPU. The exit code is 1 if a trial fails
     #[command(after_help = examples(&["kvkeep-agent selftest --gpu 1 --operations 1000"]))]
     Selftest(SelftestArgs),
     #[command(flatten)]
@@ -44,8 +44,12 @@ enum Command {
 fn main() -> ExitCode {
     let is_terminal = std::io::stderr().is_terminal();
     let args = Args::try_parse().unwrap_or_else(|error| kvkeep_help::exit(&error));
-    // The self-test makes the driver fail, so its warnings say nothing.
-    let level = if matches!(args.command, Command::Serve(_)) { Level::WARN } else { Level::ERROR };
+    let level = match args.command {
+        // Warnings about planned failures say nothing.
+        Command::Selftest(test) if test.faults => Level::ERROR,
+        Command::Selftest(_) => Level::INFO,
+        _ => Level::WARN,
+    };
     tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(is_terminal).with_max_level(level).init();
     match run(&args) {
         Ok(true) => ExitCode::SUCCESS,
@@ -69,17 +73,8 @@ fn run(args: &Args) -> Result<bool, Box<dyn std::error::Error>> {
             Ok(true)
         }
         Command::Selftest(test) => {
-            let report = selftest(test)?;
-            let text = format!(
-                "{}: {} operations compared, {} with wrong bytes, {} failed, {} objects leaked, {} wake-ups while idle",
-                if report.is_ok() { "OK" } else { "FAILED" },
-                report.compared,
-                report.wrong,
-                report.failed,
-                report.leaked_objects,
-                report.idle_wakeups,
-            );
-            print(args.json, &report, &text)?;
+            let report = selftest(test);
+            print(args.json, &report, &report.to_string())?;
             Ok(report.is_ok())
         }
         Command::Help(help) => {

@@ -47,7 +47,7 @@ pub(crate) fn direct_copies(entered: &Entered) -> Result<()> {
 
 /// Copies a part from a shared file to rows on the GPU. Reads it back both with the same call and row by row, because the call could
 /// make the same mistake twice.
-fn round_trip(entered: &Entered, call: Option<FastCall>) -> Result<()> {
+pub(crate) fn round_trip(entered: &Entered, call: Option<FastCall>) -> Result<()> {
     let host = Region::new(3 * PART_BYTES).map_err(|error| failed("the trial has no memory").with("cause", error))?;
     // The GPU's memory can still hold the part of an earlier trial.
     let mut part = vec![0_u8; PART_BYTES];

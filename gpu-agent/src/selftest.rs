@@ -1,4 +1,5 @@
-//! `kvkeep-agent selftest`: random copies between host memory and a GPU, like those of engines. Every byte is compared.
+//! `kvkeep-agent selftest`: the [trials](crate::trials) of the driver's calls, and then random copies between host memory and a GPU, like
+//! those of engines. Every byte is compared.
 //!
 //! Each lane is an engine: it has a stream, memory on the GPU, and host memory. Its operations are:
 //! - **compute and save**: the stream fills the memory, and a save copies it. The save must not read the old bytes.
@@ -6,6 +7,7 @@
 //! - **load and cancel**: a load is cancelled while it runs, and the stream then fills the memory. No byte of the load may arrive later.
 
 use std::collections::HashMap;
+use std::fmt;
 use std::ptr::NonNull;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -22,6 +24,7 @@ use tokio::sync::oneshot;
 
 use crate::cuda::{self, CudaStream, GpuMemory, PrimaryContext};
 use crate::device::CudaDevice;
+use crate::trials::{Trial, TrialResult, Trials};
 
 /// Number of lanes. Each has its own thread.
 const LANES: u64 = 8;
@@ -57,8 +60,10 @@ pub struct SelftestArgs {
 }
 
 /// The result of a self-test.
-#[derive(Clone, Copy, Debug, Default, Serialize)]
+#[derive(Clone, Debug, Default, Serialize)]
 pub struct SelftestReport {
+    /// The trials in their order. The last one is that of the random copies, which the other fields count.
+    pub trials: Vec<Trial>,
     /// Operations whose bytes were compared.
     pub compared: u64,
     /// Operations that ended with an error of the driver.
@@ -72,17 +77,66 @@ pub struct SelftestReport {
 }
 
 impl SelftestReport {
-    /// Whether the GPU can be used.
+    /// Whether no trial has failed.
     pub fn is_ok(&self) -> bool {
-        self.compared > 0 && self.wrong == 0 && self.leaked_objects == 0 && self.idle_wakeups == 0
+        self.names_of(TrialResult::Failed).is_empty()
+    }
+
+    fn names_of(&self, result: TrialResult) -> Vec<&str> {
+        self.trials.iter().filter(|trial| trial.result == result).map(|trial| trial.name).collect()
+    }
+
+    fn check_counts(&self) -> Result<()> {
+        let problem = match self {
+            Self { wrong: 1.., .. } => "copies have returned wrong bytes",
+            Self { compared: 0, .. } => "no operation was compared: raise --operations",
+            Self { leaked_objects: 1.., .. } => "objects of the driver were not freed",
+            Self { idle_wakeups: 1.., .. } => "the thread for the GPU woke up while it was idle",
+            _ => return Ok(()),
+        };
+        Err(Error::new(ErrorKind::Io, problem))
+    }
+}
+
+impl fmt::Display for SelftestReport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for trial in &self.trials {
+            writeln!(f, "{trial}")?;
+        }
+        let failed = self.names_of(TrialResult::Failed);
+        let skipped = self.names_of(TrialResult::Skipped);
+        if !failed.is_empty() {
+            write!(f, "FAILED ({})", failed.join(", "))?;
+        } else if !skipped.is_empty() {
+            write!(f, "INCOMPLETE (without {})", skipped.join(", "))?;
+        } else {
+            write!(f, "OK")?;
+        }
+        write!(
+            f,
+            ": {} operations compared, {} with wrong bytes, {} failed, {} objects leaked, {} wake-ups while idle",
+            self.compared, self.wrong, self.failed, self.leaked_objects, self.idle_wakeups,
+        )
     }
 }
 
 /// Runs the self-test.
-///
-/// # Errors
-/// `Unavailable` if the GPU cannot be used, or fails during the test.
-pub fn selftest(args: &SelftestArgs) -> Result<SelftestReport> {
+pub fn selftest(args: &SelftestArgs) -> SelftestReport {
+    let mut trials = Trials::of_calls(args.gpu);
+    let mut report = SelftestReport::default();
+    trials.run("random copies", || {
+        let counted = random_copies(args);
+        if args.faults {
+            // These failures were planned.
+            cuda::take_errors();
+        }
+        report = counted?;
+        report.check_counts()
+    });
+    SelftestReport { trials: trials.into_results(), ..report }
+}
+
+fn random_copies(args: &SelftestArgs) -> Result<SelftestReport> {
     let device = Arc::new(CudaDevice::open(args.gpu)?);
     let faults = if args.faults { Some(cuda::planned_failures()?) } else { None };
     let (compared, failed, wrong) = (AtomicU64::new(0), AtomicU64::new(0), AtomicU64::new(0));
@@ -123,6 +177,7 @@ pub fn selftest(args: &SelftestArgs) -> Result<SelftestReport> {
         std::thread::sleep(Duration::from_millis(1));
     }
     Ok(SelftestReport {
+        trials: Vec::new(),
         compared: compared.into_inner(),
         failed: failed.into_inner(),
         wrong: wrong.into_inner(),

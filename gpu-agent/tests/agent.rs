@@ -70,6 +70,19 @@ fn a_call_that_ends_the_gpu_in_its_trial_can_be_avoided() {
 }
 
 #[test]
+fn a_failed_or_skipped_trial_is_never_reported_as_ok() {
+    let selftest = |environment| agent(&fake_driver(), &["selftest", "--operations", "50"], environment);
+    let (output, text) = selftest(&[]);
+    assert!(output.status.success() && text.contains("ok       kernel\n") && text.contains("\nOK: "), "{text}");
+    let (output, text) = selftest(&[NO_TRIALS]);
+    assert!(output.status.success() && text.contains("INCOMPLETE (without strided, batch, kernel)"), "{text}");
+    // With the code 0, a call silently does nothing.
+    let (output, text) =
+        selftest(&[("FAKE_CUDA_FAIL", "cuMemcpyBatchAsync_v2:1:801,cuMemcpy2DAsync_v2:1:0,cuLaunchKernel:1:1")]);
+    assert!(output.status.code() == Some(1) && text.contains("FAILED (strided, batch, kernel)"), "{text}");
+}
+
+#[test]
 fn an_argument_stays_text_in_an_error() {
     let (output, text) = agent(&fake_driver(), &["man", "/dev/null/\x1b[31m\u{9b}"], &[]);
     assert!(!output.status.success() && text.contains(r"/dev/null/\u{1b}[31m\u{9b}"), "{text:?}");
@@ -106,7 +119,7 @@ fn random_copies_with_faults_have_the_right_bytes_and_leak_nothing() {
 
 #[test]
 fn after_a_permanent_error_all_copies_end() {
-    let (output, text) = agent(&fake_driver(), &["selftest"], &[("FAKE_CUDA_FAIL", "copy:100:700")]);
+    let (output, text) = agent(&fake_driver(), &["selftest"], &[("FAKE_CUDA_FAIL", "copy:300:700")]);
     assert_eq!(output.status.code(), Some(1), "{text}");
     assert!(text.contains("the GPU has failed") && text.contains("CUDA_ERROR_ILLEGAL_ADDRESS"), "{text}");
 }
@@ -126,7 +139,8 @@ fn pieces_are_copied_in_batches_where_the_driver_supports_them() {
             ("FAKE_CUDA_FAIL", failure),
         ];
         let (output, text) = agent(&fake_driver(), &["selftest", "--operations", "200"], &environment);
-        assert!(output.status.success(), "{version}: {text}");
+        assert_eq!(output.status.success(), failure.is_empty(), "{version}: {text}");
+        assert!(text.contains("ok       random copies"), "{version}: {text}");
         let report: serde_json::Value = serde_json::from_str(&std::fs::read_to_string(report).unwrap()).unwrap();
         assert_eq!(functions.map(|function| report["calls"][function].is_u64()), used, "{version}: {report}");
     }

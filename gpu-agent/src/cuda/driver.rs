@@ -8,7 +8,7 @@
 use std::ffi::{CString, c_char, c_int, c_uint, c_void};
 use std::ptr::NonNull;
 use std::sync::LazyLock;
-use std::sync::atomic::{AtomicPtr, Ordering};
+use std::sync::atomic::{AtomicPtr, AtomicU32, Ordering};
 
 pub(super) use cudarc::driver::sys::{
     CUDA_MEMCPY2D, CUcontext, CUdevice, CUevent, CUmemAccess_flags, CUmemAccessDesc, CUmemAllocationHandleType,
@@ -60,6 +60,19 @@ macro_rules! functions {
         functions! { $($name $arguments;)+ $($optional)+ }
     };
     ($($name:ident($($argument:ident: $type:ty),*);)+) => {
+        /// The last error of each function, including those that their callers ignore.
+        struct LastErrors {
+            $($name: AtomicU32,)+
+        }
+
+        static LAST_ERRORS: LastErrors = LastErrors { $($name: AtomicU32::new(SUCCESS),)+ };
+
+        /// Returns the functions that have failed since the last call.
+        pub(super) fn take_errors() -> Vec<(&'static str, CudaCode)> {
+            let all = [$((stringify!($name), LAST_ERRORS.$name.swap(SUCCESS, Ordering::Relaxed))),+];
+            all.into_iter().filter(|(_, code)| *code != SUCCESS).collect()
+        }
+
         $(pub(super) unsafe fn $name($($argument: $type),*) -> CudaCode {
             type Function = unsafe extern "C" fn($($type),*) -> CudaCode;
             static FUNCTION: LazyLock<Option<Function>> = LazyLock::new(|| {
@@ -67,7 +80,11 @@ macro_rules! functions {
                 symbol(stringify!($name)).map(|at| unsafe { std::mem::transmute::<NonNull<c_void>, Function>(at) })
             });
             // SAFETY: the caller follows the rules of the function.
-            FUNCTION.map_or(NOT_FOUND, |function| unsafe { function($($argument),*) })
+            let code = FUNCTION.map_or(NOT_FOUND, |function| unsafe { function($($argument),*) });
+            if code != SUCCESS && code != NOT_READY {
+                LAST_ERRORS.$name.store(code, Ordering::Relaxed);
+            }
+            code
         })+
     };
 }

@@ -1,4 +1,10 @@
-"""The workloads of bench/pace in a real vLLM, with a Llama of random weights. Each case starts its own engine."""
+"""The workloads of bench/pace in a real vLLM, with a Llama of random weights. Each case starts its own engine.
+
+    python bench/gpu/paced.py
+
+Run it where vLLM and KVKeep's wheel are installed. It takes hours, needs 18 GiB in /dev/shm and 100 GiB in TMPDIR, and
+prints a JSON object for each case. PACE_MODEL=70B needs four GPUs and 2.5 times the space.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +22,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
-sys.path.append(str(Path(__file__).resolve().parents[1]))
+sys.path += [str(Path(__file__).resolve().parents[2] / path) for path in ("bench", "tests", "tests/engines/support")]
 
 from harness import ON_DEVICE, Server
 from kvkeep.connectors import gpu
@@ -26,6 +32,9 @@ from pace.engine import Engine
 from pace.specs import LLAMA_8B, MODELS, STEP_TOKENS, Capacity
 from pace.stores import HIT_OPTIONS, Store
 from pace.workloads import CHAT, CLIENTS, DOCUMENTS, HIT_TOKENS, NO_REUSE, REQUESTS, TRIES, WORKING_SETS, Point, Trace
+
+if ON_DEVICE:
+    import fake_gpu  # noqa: F401
 
 T = TypeVar("T")
 TINY = replace(LLAMA_8B, layers=2, kv_heads=1, attention_heads=1, block_tokens=32)
@@ -120,3 +129,9 @@ def hits() -> Iterator[dict[str, object]]:
     for tokens, is_busy in results["default"]:
         times = {name: f"{result[tokens, is_busy] * 1e3:.0f} ms" for name, result in results.items()}
         yield {"model": MODEL.name, "tokens": tokens, "engine": "busy" if is_busy else "idle", **times}
+
+
+if __name__ == "__main__":
+    for table in (traffic, hits):
+        for values in table():
+            print(json.dumps({"table": table.__name__} | values), flush=True)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import kvkeep
 
-IN_PYTHON = (["serve"], ["chat"])
+IN_PYTHON = (["serve"], ["chat"], ["check"])
 SHARED_OPTIONS = re.compile(r"^(Connection:\n +--endpoint .*\n(?: .*\n)+\nOutput:\n +--json .*\n)(?! )", re.MULTILINE)
 
 

@@ -5,6 +5,7 @@ import sys
 from typing import NoReturn
 
 from . import _chat, _demo, _doctor, _native, _programs, _serve, _stack
+from ._check import command as _check
 
 
 class _Parser(argparse.ArgumentParser):
@@ -34,10 +35,23 @@ def _run_chat(words: list[str]) -> int:
     return _chat.chat(parser.parse_args(words))
 
 
+def _run_check(words: list[str]) -> int:
+    parser = _Parser(
+        "kvkeep check",
+        usage=_check.USAGE,
+        description=_check.ABOUT,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+        allow_abbrev=False,
+    )
+    _check.add_flags(parser)
+    own = words.index("--") if "--" in words else len(words)
+    return _check.check(parser.parse_intermixed_args(words[:own]), words[own + 1 :])
+
+
 def main() -> int:
     """Runs the command line."""
     words = sys.argv[1:]
-    if words in (["help", "serve"], ["help", "chat"]):
+    if words in (["help", "serve"], ["help", "chat"], ["help", "check"]):
         words = [words[1], "--help"]
     try:
         match words:
@@ -45,6 +59,8 @@ def main() -> int:
                 return _run_serve(rest)
             case ["chat", *rest]:
                 return _run_chat(rest)
+            case ["check", *rest]:
+                return _run_check(rest)
             case ["demo", model] if not model.startswith("-"):
                 return _demo.run(model)
     except _serve.ServeError as e:

@@ -76,7 +76,7 @@ def test_a_wrong_command_line_gets_the_next_step():
 
 def test_what_an_installation_lacks_is_named(tmp_path):
     for path in (str(NATIVE[0].parent), script(tmp_path, NATIVE)):
-        for command in ("serve", "chat", "demo"):
+        for command in ("serve", "chat", "check", "demo"):
             assert "needs the Python package" in run(*NATIVE, command, "x", code=1, PATH=path)
     alone = shutil.copy(program("kvkeepctl"), tmp_path / "kvkeep")
     assert "needs kvkeep-agent" in run(alone, "agent", "probe", code=1, PATH="")

@@ -39,6 +39,7 @@ const fn delegate(name: &'static str, runner: Runner, about: &'static str) -> De
 pub const ALL: &[Delegate] = &[
     delegate("serve", Runner::Python, "Serve a model with vLLM or llama.cpp, and keep its KV cache"),
     delegate("chat", Runner::Python, "Chat through the gateway, or continue a stored conversation"),
+    delegate("check", Runner::Python, "Test and measure this machine's GPUs and network cards, and write a report"),
     delegate(
         "server",
         Runner::Program("kvkeepd"),

@@ -13,7 +13,7 @@ use crate::delegates;
 use crate::failure::{Failure, Outcome};
 
 const GROUPS: &[(&str, &[&str])] = &[
-    ("Get started", &["serve", "chat", "demo", "doctor"]),
+    ("Get started", &["serve", "chat", "demo", "doctor", "check"]),
     ("Watch", &["status", "top", "console", "explain", "events"]),
     ("Stored data", &["session", "namespace", "block", "lease", "tier", "codec", "archive", "backup", "scrub", "fsck"]),
     ("Services", &["server", "gateway", "agent"]),

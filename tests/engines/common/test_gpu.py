@@ -86,11 +86,6 @@ def test_vllms_default_allocation_takes_few_copies(folder, tmp_path, monkeypatch
         run_with_vllm("0.35.0", ROOT / "tests/engines/support/suites/gpu_copies.py", "fake_gpu", tmp_path, server)
 
 
-def test_all_steps_of_the_benchmark_run_without_a_wrong_byte(folder):
-    path = f"{Path(KVKEEPD).parent}:{os.environ['PATH']}"
-    package = os.environ["PYTHONPATH"].split(":")[0]
-    environment = os.environ | {"OUT": str(folder), "PYTHON": sys.executable, "KVKEEP_PACKAGE": package, "PATH": path}
-    subprocess.run([ROOT / "bench/gpu/run"], env=environment, check=True, timeout=1800)
-    log = (folder / "log").read_text()
-    assert all(f'"table": "{table}"' in log for table in ("machine", "blocks", "tier", "calls", "ttft", "decode", "killed", "vllm"))
-    assert not (folder / "benchmarks-gpu.md").exists(), "the times of this driver are not published"
+def test_the_benchmark_runs_its_workloads_in_vllm():
+    printed = subprocess.check_output([sys.executable, ROOT / "bench/gpu/paced.py"], text=True, timeout=1800)
+    assert '"table": "traffic"' in printed and '"table": "hits"' in printed

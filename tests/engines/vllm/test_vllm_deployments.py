@@ -3,7 +3,6 @@ tokens in KVKeep as the first one found in its own cache, and generate the same 
 
 import functools
 
-import architectures
 import cpu_modes
 import pytest
 from changes import in_vllm, variants
@@ -11,6 +10,7 @@ from changes.in_vllm import ask, counters, settle
 from changes.ways_of_vllm import tier
 from changes.with_vllm import VISION
 from harness import BLOCK, MODELS, connector, free_port, prompt, wait_until
+from kvkeep._check import architectures
 from other_connectors import together
 from quick_engine import QuickEngine
 from services import Services, complete

@@ -2,11 +2,11 @@
 
 import time
 
-import architectures
 import pytest
 from changes import in_vllm
 from changes.in_vllm import ask, counters, decode, prefill, settle
 from harness import BLOCK, Server, connector, free_port, prompt
+from kvkeep._check import architectures
 from quick_engine import QuickEngine
 from services import Services, complete
 from sources import source_of

@@ -6,7 +6,6 @@ import re
 import time
 from collections import Counter
 
-import architectures
 import msgspec
 import psutil
 import pytest
@@ -15,6 +14,7 @@ from changes import in_vllm
 from changes.in_vllm import ask, settle
 from changes.ways_of_vllm import tier
 from harness import BLOCK, HERE, Server, connector, free_port, prompt, wait_until
+from kvkeep._check import architectures
 from quick_engine import QuickEngine
 from services import Services, complete, get
 from sources import wheel_of

@@ -7,9 +7,9 @@ import os
 import subprocess
 import sys
 
-import architectures
 import pytest
 from harness import MODELS
+from kvkeep._check import architectures
 from kvkeep.connectors import versions
 from kvkeep.connectors.identity import digest_of
 from kvkeep.connectors.vllm.settings import SECTIONS, adapter_settings_of, settings_of

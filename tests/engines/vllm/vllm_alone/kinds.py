@@ -54,9 +54,9 @@ def arguments_of(kind, folder, config=None, **arguments):
 
 def _prepare(architecture, config, folder, arguments):
     """Runs in the engine's process, which has imported transformers already."""
-    import architectures
     import torch
     from changes import variants
+    from kvkeep._check import architectures
 
     # Collections, and compiling the function for logprobs, would take half of the start.
     gc.freeze()

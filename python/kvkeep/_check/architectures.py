@@ -4,11 +4,11 @@ from pathlib import Path
 
 import torch
 import transformers
-from harness import VOCABULARY
 from safetensors.torch import save_file
 
+VOCABULARY = 8192
 WIDTH = 256
-COMMON = {
+COMMON: dict[str, object] = {
     "vocab_size": VOCABULARY,
     "hidden_size": WIDTH,
     "intermediate_size": 2 * WIDTH,
@@ -21,8 +21,13 @@ COMMON = {
     "eos_token_id": 1,
     "pad_token_id": None,
 }
-CONFIGS = {
+CONFIGS: dict[str, tuple[str, dict[str, object]]] = {
     "llama": ("llama", {}),
+    # A token has 512 KiB of KV cache, so that a GPU is full within seconds.
+    "large cache": (
+        "llama",
+        {"num_hidden_layers": 32, "num_attention_heads": 32, "num_key_value_heads": 32, "head_dim": 128},
+    ),
     "gemma": ("gemma3_text", {"head_dim": 32, "query_pre_attn_scalar": 32, "sliding_window": 128}),
     "only windows": ("mistral", {"sliding_window": 100}),
     "gated delta": (

@@ -11,6 +11,7 @@ use kvkeep_client::{Call, Client, ClientConfig, GetItem, LookupQuery, Namespace,
 use kvkeep_core::{GroupId, Handle, MemberId, PartId, RankId, TenantId};
 use kvkeep_node::config::Config;
 use kvkeep_node::embedded::EmbeddedNode;
+use kvkeep_node::size::ByteSize;
 use kvkeep_proto::v1;
 use kvkeep_rdma::CardOptions;
 use kvkeep_rdma::faulty::{Fabric, FabricFaults};
@@ -148,6 +149,12 @@ impl Network {
         }
         hosts
     }
+}
+
+/// Lets a get read 16 parts at the same time instead of two. Each counts as the largest of the layout, against 1/32 of the tier.
+pub fn overlap_reads(config: &mut Config) {
+    config.dram.bytes = ByteSize(512 << 20);
+    config.dram.ready_bytes = Some(ByteSize(0));
 }
 
 fn caller() -> Caller {

@@ -9,7 +9,7 @@ use kvkeep_tests::blocks::store;
 use kvkeep_tests::payload;
 use kvkeep_waiting::eventually;
 
-use super::hosts::{CARDS, Host, Network, QUEUE_PAIRS, stop};
+use super::hosts::{CARDS, Host, Network, QUEUE_PAIRS, overlap_reads, stop};
 
 const BYTES: usize = 100_000;
 
@@ -36,7 +36,7 @@ async fn load_through(network: &Network, holder: &Host, reader: &Host, count: us
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_queue_pairs_of_all_cards_carry_reads() {
     let mut network = Network::new(1);
-    let [holder, reader] = network.pair(|_| {}).await;
+    let [holder, reader] = network.pair(overlap_reads).await;
     load_through(&network, &holder, &reader, QUEUE_PAIRS as usize).await;
     stop([holder, reader]).await;
 }
@@ -45,8 +45,12 @@ async fn all_queue_pairs_of_all_cards_carry_reads() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_nodes_use_the_smaller_number_of_queue_pairs_in_both_directions() {
     let mut network = Network::new(1);
-    let hosts =
-        network.pair(|config| config.rdma.queue_pairs = if config.cluster.join.is_empty() { 1 } else { 16 }).await;
+    let hosts = network
+        .pair(|config| {
+            overlap_reads(config);
+            config.rdma.queue_pairs = if config.cluster.join.is_empty() { 1 } else { 16 };
+        })
+        .await;
     assert_eq!(network.fabric.counts().pairs, u64::from(4 * CARDS));
     load_through(&network, &hosts[0], &hosts[1], 1).await;
     load_through(&network, &hosts[1], &hosts[0], 1).await;

@@ -11,7 +11,7 @@ use kvkeep_waiting::eventually;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
-use super::hosts::{CARDS, Host, Network, stop};
+use super::hosts::{CARDS, Host, Network, overlap_reads, stop};
 
 const BYTES: usize = 20_000;
 const BLOCKS: u64 = 16;
@@ -28,6 +28,7 @@ impl ResetNodes {
         let mut network = Network::new(seed);
         let [holder, reader] = network
             .pair(|config| {
+                overlap_reads(config);
                 config.nvme.off = true;
                 // The scrubber would remove the damage that these tests look for.
                 config.dram.scrub_bytes_per_s.0 = 0;
@@ -48,6 +49,7 @@ impl ResetNodes {
         let repeated = reader.transports().await.repeated_parts;
         let removing = async {
             eventually("reads are on the wire", async || fabric.counts().pending >= BLOCKS / 2).await;
+            assert_eq!(reader.transports().await.repeated_parts, repeated, "reads have failed before the reset");
             cards.iter().for_each(|card| fabric.remove(card));
             network.resume();
         };

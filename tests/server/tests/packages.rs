@@ -47,7 +47,9 @@ fn every_package_gives_the_server_the_time_to_stop() {
     let mut of_compose = values(COMPOSE, "stop_grace_period:");
     let of_gateway = values("ops/dist/deb/kvkeep-gateway.service", "TimeoutStopSec=");
     assert_eq!(of_compose.pop(), Some(format!("{}s", of_gateway[0])), "the gateway is the last service");
-    let given = [values(UNIT, "TimeoutStopSec="), values(POD, "terminationGracePeriodSeconds:"), of_compose];
+    // The chart computes its grace period from the setting, which tests/packages/chart.py checks with Helm.
+    assert!(read(POD).contains(&format!("| default \"{timeout_ms}\"")), "the chart assumes another default");
+    let given = [values(UNIT, "TimeoutStopSec="), of_compose];
     for seconds in given.into_iter().flatten() {
         let seconds: u64 = seconds.trim_end_matches('s').parse().expect("a number");
         assert!(seconds == 30 && timeout_ms < 30_000, "{seconds} s for a stop of {timeout_ms} ms");

@@ -122,7 +122,7 @@ def test_the_stubs_say_what_there_is():
     }  # fmt: skip
     assert values == {n for n in vars(_native) if not inspect.isclass(getattr(_native, n))} - {
         "__name__", "__doc__", "__package__", "__loader__", "__spec__", "__file__", "__all__", "_after_fork", "_close_all",
-        "_duration", "_printable",
+        "_duration", "_pinning_needs", "_printable",
         "_choose_namespace", "_compare_probe", "_late_lengths", "_merge_sketches", "_sha256", "_sketch", "_sketch_distance",
     }  # fmt: skip
 

@@ -25,5 +25,6 @@ def test_the_stubs_export_what_the_native_module_exports():
     """Type checkers refuse a name that `__all__` lacks. python/tests/test_wrong.py compares the members and arguments."""
     stubs = griffe.visit("_native", STUBS, STUBS.read_text())
     names = run(sys.executable, "-Bc", "import kvkeep; print(*kvkeep._native.__all__)", PYTHONPATH=TODAY.package).stdout
-    assert set(stubs.exports) == set(names.split()) - {"_after_fork", "_close_all", "_duration", "_printable"}
+    internal = {"_after_fork", "_close_all", "_duration", "_pinning_needs", "_printable"}
+    assert set(stubs.exports) == set(names.split()) - internal
     assert {"Gpu", "GpuOrder"} <= set(stubs.exports)

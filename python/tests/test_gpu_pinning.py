@@ -54,7 +54,8 @@ def pin(gpu: kvkeep.Gpu, store: Store, token: str | None = None, timeout: float 
 
 def pinned_engine(store: Store, token: str | None = None, size: int = ARENA, **options: Any) -> Engine:
     engine = Engine(store.endpoint, token, **options)
-    eventually(lambda: pin(engine.gpu, store, token) and engine.gpu.pinned_bytes == size, what=f"{size} pinned bytes")
+    is_whole = "max_pinned_bytes" not in options
+    eventually(lambda: (pin(engine.gpu, store, token), engine.gpu.pinned_bytes) == (is_whole, size))
     assert engine.ns.register_region(engine.region)
     return engine
 
@@ -223,7 +224,8 @@ def test_status_and_metrics_show_the_locked_memory_and_the_share_of_direct_copie
     eventually(lambda: store.ctl("status")["gpu_copies"] == copies)
     labels = f'{{gpu="{uuid}",tenant="default"}}'
     names = ["direct_bytes_total", "staged_bytes_total", f"pinned_bytes{labels}", f"unpinned_bytes{labels}"]
-    assert [store.metric(re.escape(f"gpu_{name}")) for name in names] == [6 * BYTES, 2 * BYTES, FILE, ARENA - FILE]
+    expected = [6 * BYTES, 2 * BYTES, FILE, ARENA - FILE]
+    eventually(lambda: [store.metric(re.escape(f"gpu_{name}")) for name in names] == expected)
     text = subprocess.check_output([program("kvkeepctl"), "--endpoint", store.endpoint, "status"], text=True)
     assert "6.00 MiB direct (75 %), 2.00 MiB staged" in text
     assert "for 1 GPU: 64.00 MiB of tenant default, but not another 192.00 MiB" in text

@@ -159,6 +159,12 @@ fn no_orchestrator_that_respects_the_probes_costs_a_session_or_needs_an_admin() 
     assert_eq!(run(7, Scenario::Kubernetes, None, false), run(7, Scenario::Kubernetes, None, false));
 }
 
+/// The pod loses its volume again while it joins, and both of its joins are admitted at the same time.
+#[test]
+fn the_admission_of_a_node_that_has_died_does_not_drain_its_successor() {
+    assert_eq!(run(90_700_526, Scenario::Kubernetes, None, false).broken, None);
+}
+
 #[test]
 fn the_simulation_notices_each_broken_rule_for_pods() {
     for (bug, damage) in [

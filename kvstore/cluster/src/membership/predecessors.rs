@@ -36,7 +36,8 @@ pub(super) async fn drain_for(log: &impl MemberLog, new: MemberId, name: &str, a
     for other in &namesakes {
         is_unique = is_unique && has_fallen_silent(log, other).await;
     }
-    for old in &namesakes {
+    // A later member is silent while it waits for its own admission, and this node may be the one that has died meanwhile.
+    for old in namesakes.iter().filter(|other| other.id < new) {
         if is_unique || old.address == address && has_fallen_silent(log, old).await {
             // Any other kind of error would end the new node, whose next attempt finds the newest members.
             drain(log, old.id, new).await.map_err(|error| {

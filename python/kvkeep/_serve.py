@@ -362,6 +362,12 @@ def _reach(client: _native.Client, seconds: float) -> None:
         raise errors[0]
 
 
+def _cause_of(error: _native.Error) -> str:
+    """A refused setting is all that matters in the log of a server that has not started."""
+    _, is_refused, reason = error.context.get("log_tail", "").rpartition("kvkeepd: config: ")
+    return reason.strip() if is_refused else str(error)
+
+
 def start_server(client: _native.Client, flags: argparse.Namespace) -> str:
     """Starts a private server, and describes the tiers. The engine does not need a server of others at its start."""
     is_private = client.endpoint.startswith("local:")
@@ -370,7 +376,7 @@ def start_server(client: _native.Client, flags: argparse.Namespace) -> str:
     except _native.Error as e:
         asked_sessions = _asked_sessions(flags)
         if is_private and (asked_sessions or _names_server(flags)):
-            raise ServeError(f"the KVKeep server does not start: {e}") from None
+            raise ServeError(f"the KVKeep server does not start: {_cause_of(e)}") from None
         if asked_sessions and not e.retryable:
             raise ServeError(f"{asked_sessions} needs a server that accepts this engine: {e}") from None
         why = f"the server does not start: {e}" if is_private else e

@@ -339,3 +339,10 @@ def test_the_origins_of_an_engine_go_to_the_gateway(arguments):
     engine = Command(["model", *arguments], {})
     assert Front.take_from(engine, []).flags[1:] == ["--allow-origin=https://a.example", "--allow-origin=app://b"]
     assert engine.arguments == ["model"]
+
+
+def test_a_refused_size_is_explained_without_the_servers_log(serve):
+    done = serve("model", "--dram=128MiB", "--nvme=900TiB")
+    assert done.returncode == 1
+    assert "does not start: nvme.bytes" in done.stderr
+    assert "log_tail" not in done.stderr

@@ -67,7 +67,7 @@ class Host:
     def wait_until_prepared(self) -> None:
         server = self._servers[-1]
         arena = Path(f"/proc/{server.process.pid}/root{server.memory}")
-        eventually(lambda: sum(file.stat().st_blocks for file in arena.iterdir()) * 512 >= self.arena_bytes, 600)
+        eventually(lambda: sum(file.stat().st_blocks for file in arena.rglob("*.slots")) * 512 >= self.arena_bytes, 600)
 
     def start_engine(self, gpus: int, factor: float, is_serving: bool) -> None:
         for number in range(gpus):

@@ -33,7 +33,7 @@ def test_a_healthy_driver_passes_on_every_gpu_and_leaves_only_the_archive(tmp_pa
     assert [row["GPU"] for row in check.rows("GPUs")] == [0, 1]
     for text in (check.printed, check.files["report.md"]):
         assert "PASSED: 19 passed, 0 failed and 0 skipped" in text
-        assert "not chosen: locking, tokens" in text and "The GPUs were simulated" in text
+        assert "left out: locking, tokens" in text and "The GPUs were simulated" in text
     assert "trying kernel" in check.files["logs/selftest-gpu-1.log"]
     (archive,) = check.folder.iterdir()
     assert archive.name in check.printed

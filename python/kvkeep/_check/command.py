@@ -134,7 +134,8 @@ class _Supervisor:
             (logs / f"{step.name}.log").open("wb") as log,
         ):
             given = job.Job(step.name, str(records), str(logs), os.path.abspath(disk), memory, arguments)
-            mark = _watcher.new_mark()
+            # The step's servers would warn about an unknown variable that begins like their own.
+            mark = f"_{_watcher.new_mark()}"
             ours = {job.VARIABLE: json.dumps(dataclasses.asdict(given)), "PYTHONUNBUFFERED": "1"}
             watcher = _watcher.start(mark)
             process = subprocess.Popen(

@@ -28,7 +28,7 @@ TRIES = scaled(4, 2)
 
 def require_cuda() -> None:
     if not TEST_DRIVER and (torch.version.hip or not torch.cuda.is_available()):
-        raise Skipped(f"PyTorch {torch.__version__} cannot use a GPU with CUDA: see `kvkeep doctor --offline`")
+        raise Skipped(f"PyTorch {torch.__version__} cannot use a GPU with CUDA")
 
 
 def use_gpu(number: int = 0) -> None:
@@ -145,14 +145,17 @@ class Store:
                 wait_until(is_locked, f"all {arena_bytes} bytes of the arena are locked", 60)
 
     @contextlib.contextmanager
-    def unmixed(self) -> Iterator[None]:
-        """Surrounds every timing, and fails unless all of its copies were of the same kind."""
+    def unmixed(self, *, is_staged: bool = False) -> Iterator[None]:
+        """Surrounds every timing, and fails unless all of its copies were of the expected kind.
+
+        `is_staged`: even if this GPU can copy directly.
+        """
         direct = self.gpu.direct_bytes
         staged = self.gpu.staged_bytes
         yield
         direct = self.gpu.direct_bytes - direct
         staged = self.gpu.staged_bytes - staged
-        if staged if self._is_direct else direct:
+        if direct if is_staged or not self._is_direct else staged:
             raise CheckError(f"{direct} bytes were copied directly and {staged} staged, so the time is not reported")
 
     def call(self) -> kvkeep.Call:

@@ -26,8 +26,8 @@ _CAPTIONS = {
     "Each GPU": "The speed of each GPU's loads, while the others idle and while they load too.",
     "Network": "Medians. A get includes the lookup, the checksums and the copy into the client's memory.",
     "Limits": "PyTorch's copies between pinned host memory and the GPU, and direct reads of a file by 8 threads.",
-    "Blocks": "Medians for blocks of 2 MiB. The CPU time is that of server and client together. Direct loads should "
-    "reach 0.85 of the link from DRAM, and 0.9 of the slower of disk and link from NVMe.",
+    "Blocks": "Medians for blocks of 2 MiB. The CPU time is that of server and client together. Direct loads from "
+    "DRAM should reach 0.85 of the link, and loads from NVMe 0.9 of the slower of disk and link.",
     "Layouts": "Medians for the same blocks, whose layers lie in the GPU's memory in different ways.",
     "Tier in GPU memory": "The median time of one load. From GPU memory, 1 GiB should take about 4 ms.",
     "Calls": "*At once* is one load of many chunks, and *in turns* loads them one after the other. A load from a "
@@ -88,7 +88,7 @@ def verdict(outcomes: Sequence[Outcome]) -> list[str]:
     lines = [f"{word}: {counts}. Speeds do not affect this verdict."]
     chosen = {outcome.step for outcome in outcomes}
     if others := [step.name for step in STEPS if step.name not in chosen]:
-        lines.append(f"Steps that were not chosen: {', '.join(others)}.")
+        lines.append(f"Steps that were left out: {', '.join(others)}.")
     if TEST_DRIVER:
         lines.append("The GPUs were simulated, so the times say nothing about real ones.")
     return lines

@@ -76,11 +76,13 @@ def _measure_blocks(server: Server, expected: torch.Tensor, tier: str, copies: s
     sets = [random_keys(len(expected)) for _ in range(TRIES)]
     memory = expected.clone()
     tiers: set[str] = set()
+    # The drive writes a block into the engine's buffer when it is read for the first time.
+    is_from_drive = tier == "nvme"
 
-    def measure(work: Callable[[], object]) -> tuple[float, float]:
+    def measure(work: Callable[[], object], *, is_staged: bool = False) -> tuple[float, float]:
         """Returns bytes per second, and CPU seconds for each GB."""
         cpu = server.cpu_seconds() + time.process_time()
-        with store.unmixed():
+        with store.unmixed(is_staged=is_staged):
             took = seconds(work)
         return memory.nbytes / took, (server.cpu_seconds() + time.process_time() - cpu) / memory.nbytes * 1e9
 
@@ -90,8 +92,8 @@ def _measure_blocks(server: Server, expected: torch.Tensor, tier: str, copies: s
     with Store(server.endpoint, is_direct=copies == "direct") as store:
         store.lock(server.arena_bytes())
         pool = Pool(store, [memory], is_scattered=True)
-        saves = [measure(partial(pool.save, keys, is_durable=tier == "nvme")) for keys in sets]
-        if tier == "nvme":
+        saves = [measure(partial(pool.save, keys, is_durable=is_from_drive)) for keys in sets]
+        if is_from_drive:
             server.lose_memory()
             wait_until(lambda: not store.gpu.pinned_bytes, "the old arena is unlocked")
             server.start()
@@ -100,14 +102,14 @@ def _measure_blocks(server: Server, expected: torch.Tensor, tier: str, copies: s
         loads = []
         for keys in sets:
             pool.clear()
-            loads.append(measure(partial(load, keys)))
+            loads.append(measure(partial(load, keys), is_staged=is_from_drive))
             compare(expected, memory)
     load_speed, load_cpu = map(statistics.median, zip(*loads, strict=True))
     save_speed, save_cpu = map(statistics.median, zip(*saves, strict=True))
     row(
         "Blocks",
         tier=" and ".join(sorted(tiers)),
-        copies=copies,
+        copies="direct saves, staged loads" if is_from_drive else copies,
         loads=speed(load_speed),
         of_the_limit=round(load_speed / limit, 2),
         CPU_seconds_per_GB=round(load_cpu, 3),

@@ -36,7 +36,8 @@ def test_all_steps_without_an_engine_pass_on_two_gpus(folder):
     on_one_node = check.steps()["numa"]["tables"]["All GPUs"][0]
     assert on_one_node["pages"] == on_one_node["trial"].replace("arena", "100%")
     paths = [(row["tier"], row["copies"]) for row in check.rows("Blocks")]
-    assert paths == [("dram", "direct"), ("dram", "staged"), ("nvme", "direct")]
+    assert paths == [("dram", "direct"), ("dram", "staged"), ("nvme", "direct saves, staged loads")]
+    assert "unknown environment variable" not in check.files["logs/blocks-server.log"]
 
 
 @pytest.mark.parametrize(("function", "layout"), [("cuMemcpy2DAsync_v2", "strided"), ("cuLaunchKernel", "kernel")])

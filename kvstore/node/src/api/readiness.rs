@@ -63,7 +63,7 @@ impl Readiness {
 
     /// Whether clients should turn to another node, because this one needs an operator.
     pub fn is_out_of_service(&self) -> bool {
-        self.outdated_folder().is_some() || self.raft_failure().is_some()
+        self.is_removed() || self.outdated_folder().is_some() || self.raft_failure().is_some()
     }
 
     /// Returns why this node is not ready. `None`: it is.

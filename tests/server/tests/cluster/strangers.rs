@@ -77,6 +77,22 @@ async fn a_node_that_runs_while_it_is_removed_says_so_and_cannot_be_recovered() 
     assert!(!status.success() && log.contains("was removed from its cluster"), "{log}");
 }
 
+#[tokio::test]
+async fn clients_with_a_list_leave_a_removed_node_that_still_runs() {
+    let cluster = Cluster::start(3, Options::default());
+    cluster.wait_for_voters(&[1, 2, 3]).await;
+    let call = Call::default();
+    let both = format!("{},{}", cluster.nodes[2].endpoint(), cluster.nodes[0].endpoint());
+    let running = cluster.nodes[2].client_with(|config| config.endpoint = both.clone()).await;
+    cluster.nodes[0].client().await.admin().remove_node(3, &call).await.unwrap();
+    wait_for_warning(&cluster.nodes[2], "was removed from the cluster").await;
+    let new = cluster.nodes[2].client_with(|config| config.endpoint = both).await;
+    for client in [running, new] {
+        let own_node = async || Some(client.admin().nodes(&call).await.ok()?.iter().find(|node| node.is_this)?.node);
+        eventually("the client uses the first node", async || own_node().await == Some(1)).await;
+    }
+}
+
 /// This does not end by itself, so it must not look like a node that is down.
 #[tokio::test]
 async fn a_node_whose_certificate_is_not_valid_is_named_as_such() {

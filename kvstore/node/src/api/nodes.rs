@@ -130,6 +130,8 @@ impl NodesApi {
         let Some(cluster) = self.cluster.as_ref().filter(|_| !is_removed) else {
             return Ok(v1::ClusterStatusReply { nodes, ..Default::default() });
         };
+        // The others refuse an outdated copy, to which that would look like a lost majority.
+        cluster.check_folder()?;
         // The order matters: each node reports its lost blocks before it answers, and the barrier waits for these reports.
         let of_others = self.ask_nodes(call, &mut nodes).await;
         let has_majority =

@@ -96,6 +96,9 @@ async fn an_outdated_copy_serves_nobody_and_the_original_returns_beside_it() {
     let stale = outdated.client().await.attach(handle);
     let error = stale.lookup(&LookupQuery::of(keys_of(0)), &call).await.unwrap_err().to_string();
     assert!(error.contains(OUTDATED), "{error}");
+    // Its view of the cluster would be a lost majority, and the advice a recovery.
+    let error = outdated.client().await.admin().cluster(&call).await.unwrap_err().to_string();
+    assert!(error.contains(OUTDATED), "{error}");
 
     // This is how the SDKs of all releases ping a server.
     let mut pinging = raw::Raw::connect(&outdated).await;

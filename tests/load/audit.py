@@ -34,7 +34,7 @@ OF_CALLS = [
     "kvkeep_block_violations_total",
 ]
 """These are zero while the clients are idle. A release's server may lack some of them."""
-OF_CLIENTS = [*OF_CALLS, "kvkeep_regions", "kvkeep_region_bytes", "kvkeep_sessions"]
+OF_CLIENTS = [*OF_CALLS, "kvkeep_regions", "kvkeep_region_bytes", "kvkeep_sessions", "kvkeep_durable_bytes"]
 """These are zero when the clients and their sessions are gone."""
 SETTLE_SECONDS = 10
 
@@ -80,6 +80,8 @@ class Audit:
         for session in {save.name for save in self._saves}:
             self._read_and_delete_session([save for save in self._saves if save.name == session])
         self._remove(put for put in self._puts if put.retention == "durable")
+        # The blocks of deleted sessions would otherwise fill their tenant's quota in the course of many seeds.
+        self._host.collect_garbage()
 
     def _read_blocks(self, role: Role, prefix: Prefix, is_promised: bool) -> None:
         items = [(key, rank) for key in prefix.keys for rank in role.ranks]

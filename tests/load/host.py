@@ -159,6 +159,10 @@ class Host:
     def leases(self, node: int) -> list[Message]:
         return list(self._call(node, "Admin.ListLeases", {}).leases)
 
+    def collect_garbage(self) -> None:
+        for node in self.nodes:
+            self._call(node, "Admin.Fsck", {"collect_garbage": True})
+
     def access(self, node: int, tenant: str) -> Access:
         return Access(self.servers[node].endpoint, self.servers[node].address, self._tokens[tenant])
 

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use futures_util::stream;
 use kvkeep_client::sessions::{Append, OpenSession};
 use kvkeep_client::{Call, Namespace, PartOutcome, Put, PutBlock, PutPart, Retention, Transport, TransportPreference};
 use kvkeep_core::{Durability, ErrorKind, RankId};
@@ -12,6 +13,7 @@ use kvkeep_tests::gpu::{EngineMemory, Place};
 use kvkeep_tests::raw::{self, Raw};
 use kvkeep_tests::{Node, Options, layouts, leaks, payload};
 use kvkeep_waiting::patience;
+use kvkeep_wire::convert;
 
 use super::stalled_writers::NO_STALLS;
 use super::unshared_memory;
@@ -157,6 +159,27 @@ async fn the_token_ids_of_an_append_wait_for_other_writers() {
     let append = Append { token_ids: vec![7, 8, 9], ..Append::default() };
     behind_another_writer(&node, &ns, sessions.append("a", &append, &call)).await.unwrap();
     assert_eq!(sessions.tokens_all("a", &call).await.unwrap().ids, append.token_ids);
+}
+
+#[tokio::test]
+async fn a_put_in_one_grpc_call_names_the_limit_that_kept_it_from_overtaking_another_writer() {
+    let node = start();
+    let ns = connect(&node, Transport::Port).await;
+    let _other = use_up_limit(&node, &ns).await;
+    let key = payload::prefix(999, 1).remove(0);
+    let data = payload::block(&key, 4096);
+    let parts = vec![v1::PutPart { length: 4096, ..Default::default() }];
+    let reserve = v1::ReserveRequest {
+        ctx: Some(v1::CallContext { deadline_ms: 2000, ..Default::default() }),
+        handle: Some(convert::handle_to_proto(ns.handle)),
+        blocks: vec![v1::PutBlock { key, parts, token_ids: Vec::new() }],
+        ..Default::default()
+    };
+    let message = v1::PutRequest { reserve: Some(reserve), data, crc32: Vec::new() };
+    let refusal = Raw::without_hello(&node).await.blocks.put(stream::iter([message])).await.unwrap_err();
+    let error = raw::detail(&refusal);
+    assert_eq!(error.kind, "throttled");
+    assert!(error.message.contains("limits.max_reserved_bytes"), "{error:?}");
 }
 
 #[tokio::test]

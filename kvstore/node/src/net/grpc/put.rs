@@ -263,7 +263,8 @@ impl<'a> StreamedPut<'a> {
                     tokio::time::sleep(LOOK_EVERY).await;
                 }
                 _ => {
-                    let message = "too many bytes were reserved to write a block beside another put, which has not stored it: repeat the put";
+                    let message = "limits.max_reserved_bytes left no room to write a block beside another put, which has not \
+                                   stored it: repeat the put";
                     return Err(refusal(Error::new(ErrorKind::Throttled, message).with("block", index)));
                 }
             }

@@ -83,7 +83,9 @@ class Server:
         self._arena = Path(job().memory, "dram")
         self._disk_flags = [f"--nvme-bytes={ARENA_BYTES}", "--keep-free-bytes=0"] if has_disk else ["--no-nvme"]
         self._cpus = cpus
-        self.endpoint = f"unix:{self._data}/kvkeepd.sock"
+        # The path of the disk's folder can be too long for a socket.
+        self._socket = Path(job().memory, "kvkeepd.sock")
+        self.endpoint = f"unix:{self._socket}"
 
     def __enter__(self) -> Self:
         try:
@@ -100,7 +102,7 @@ class Server:
 
     def start(self) -> None:
         self._arena.mkdir(mode=0o700, exist_ok=True)
-        folders = [f"--data-dir={self._data}", f"--dram-dir={self._arena}"]
+        folders = [f"--data-dir={self._data}", f"--dram-dir={self._arena}", f"--unix-socket={self._socket}"]
         sizes = [f"--dram-bytes={ARENA_BYTES}", f"--dram-ready-bytes={ARENA_BYTES}", *self._disk_flags]
         command = [program("kvkeepd"), "--listen=off", *folders, *sizes]
         own_cpus = os.sched_getaffinity(0)

@@ -138,11 +138,11 @@ class Store:
         client = kvkeep.Client(self._endpoint)
 
         def is_locked() -> bool:
-            return self.gpu.pin(client) and self.gpu.pinned_bytes >= arena_bytes
+            with without_fallbacks():
+                return self.gpu.pin(client) and self.gpu.pinned_bytes >= arena_bytes
 
         if self._is_direct:
-            with without_fallbacks():
-                wait_until(is_locked, f"all {arena_bytes} bytes of the arena are locked", 60)
+            wait_until(is_locked, f"all {arena_bytes} bytes of the arena are locked", 60)
 
     @contextlib.contextmanager
     def unmixed(self, *, is_staged: bool = False) -> Iterator[None]:

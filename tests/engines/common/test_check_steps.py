@@ -3,8 +3,6 @@
 KVKEEP_TEST_GPU=1 ops/dev/run tests/engines/common/test_check_steps.py
 """
 
-import os
-
 import pytest
 from harness import ON_DEVICE
 from kvkeep._check.job import CheckError
@@ -13,10 +11,7 @@ from testbed.check import Check
 
 pytestmark = pytest.mark.skipif(not ON_DEVICE, reason="KVKEEP_TEST_GPU is not set")
 WITH_TORCH = [step.name for step in STEPS if step.needs == ("torch",)]
-VLLM_ON_CPU = {
-    "VLLM_CPU_KVCACHE_SPACE": "1",
-    "VLLM_CPU_OMP_THREADS_BIND": ",".join(map(str, sorted(os.sched_getaffinity(0)))),
-}
+VLLM_ON_CPU = {"VLLM_CPU_KVCACHE_SPACE": "1", "VLLM_CPU_OMP_THREADS_BIND": "nobind", "OMP_NUM_THREADS": "1"}
 # A busy machine is slow.
 PATIENT = "--minutes=120"
 
@@ -72,10 +67,10 @@ def test_vllm_generates_the_same_tokens_with_a_full_cache_and_on_two_ranks(folde
 
 
 def test_a_deployment_that_cannot_run_here_is_skipped(folder):
-    names = ["tensor parallelism", "Inkling", "fp8 KV cache", "full attention"]
+    names = ["tensor parallelism", "Inkling", "sparse MLA", "full attention"]
     check = Check(folder, PATIENT, "deployments", *(f"--deployment={name}" for name in names), **VLLM_ON_CPU).finish(3)
     assert list(check.trials("ok")) == ["full attention"] and list(check.trials("skipped")) == names[:-1]
-    assert "even without KVKeep" in check.trials("skipped")["fp8 KV cache"]
+    assert "even without KVKeep" in check.trials("skipped")["sparse MLA"]
 
 
 def test_one_other_token_or_a_shorter_hit_fails_the_comparison():

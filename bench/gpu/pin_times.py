@@ -56,17 +56,20 @@ class Host:
         self._servers: list[Kvkeepd] = []
         self.arena_bytes: int = flags.gib << 30
 
-    def start_server(self) -> Kvkeepd:
+    def start_server(self) -> None:
         memory = self._folder / f"memory-{len(self._servers)}.d"
         memory.mkdir()
         flags = ["--listen", "127.0.0.1:0", *sizes(self._size, None), "--dram-ready-bytes", self._size]
         server = Kvkeepd(*flags, data=self._folder / "data", memory=memory / "arena", wrapper=[*OWN_TMPFS, str(memory)])
         self._servers.append(server)
-        return server.start()
+        server.start()
+
+    def _arena(self) -> Path:
+        server = self._servers[-1]
+        return Path(f"/proc/{server.process.pid}/root{server.memory}")
 
     def wait_until_prepared(self) -> None:
-        server = self._servers[-1]
-        arena = Path(f"/proc/{server.process.pid}/root{server.memory}")
+        arena = self._arena()
         eventually(lambda: sum(file.stat().st_blocks for file in arena.rglob("*.slots")) * 512 >= self.arena_bytes, 600)
 
     def start_engine(self, gpus: int, factor: float, is_serving: bool) -> None:
@@ -86,8 +89,16 @@ class Host:
     def is_locked(self) -> bool:
         return set(self.order("report")) == {self.arena_bytes}
 
-    def is_free(self, server: Kvkeepd) -> bool:
-        return not any(str(server.memory) in Path(f"/proc/{rank.pid}/maps").read_text() for rank, _ in self._ranks)
+    def kill_server(self) -> str:
+        """Returns the device of its tmpfs, as /proc/PID/maps shows it. The paths there change when it is unmounted."""
+        number = self._arena().stat().st_dev
+        device = f" {os.major(number):02x}:{os.minor(number):02x} "
+        assert not self.is_free(device)
+        self._servers[-1].kill()
+        return device
+
+    def is_free(self, device: str) -> bool:
+        return not any(device in Path(f"/proc/{rank.pid}/maps").read_text() for rank, _ in self._ranks)
 
     def close(self) -> None:
         for rank, _ in self._ranks:
@@ -99,7 +110,7 @@ class Host:
 
 def measure(host: Host, flags: argparse.Namespace, is_serving: bool) -> dict[str, float]:
     """Returns the seconds of each phase."""
-    first = host.start_server()
+    host.start_server()
     host.wait_until_prepared()
     host.start_engine(flags.gpus, flags.pause_factor, is_serving)
 
@@ -109,14 +120,14 @@ def measure(host: Host, flags: argparse.Namespace, is_serving: bool) -> dict[str
     seconds = {"a new server is locked": time.monotonic() - began}
 
     began = time.monotonic()
-    first.kill()
-    second = host.start_server()
+    first = host.kill_server()
+    host.start_server()
     eventually(lambda: host.is_free(first), 600, every=0.1)
     seconds["a replaced server is free"] = time.monotonic() - began
 
     eventually(host.is_locked, 600)
     began = time.monotonic()
-    second.kill()
+    second = host.kill_server()
     eventually(lambda: host.is_free(second), 600, every=0.1)
     return seconds | {"a killed server is free": time.monotonic() - began}
 

@@ -205,7 +205,7 @@ docs-check: build wheel ## Run the commands of README.md and docs/, and compare 
 .PHONY: test-engines
 test-engines: debug ## Test with vLLM, SGLang, LMCache and transformers (installs 7 GB, takes more than an hour)
 	@ops/dev/run tests/engines
-	@$(MAKE) test-slow SUITES='simulated-gpu simulated-gpu-restore simulated-gpu-crash'
+	@$(MAKE) test-slow SUITES='simulated-gpu simulated-gpu-check simulated-gpu-restore simulated-gpu-crash'
 
 .PHONY: test-monitoring
 test-monitoring: debug ## Test the web console with Chromium, and the dashboard and the alerts with Prometheus (installs both)

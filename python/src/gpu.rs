@@ -75,7 +75,9 @@ impl Gpu {
 
     #[pyo3(signature = (client, *, timeout = 30.0))]
     fn pin(&self, py: Python<'_>, client: &Client, #[pyo3(from_py_with = time)] timeout: f64) -> PyResult<bool> {
-        let (timeout, began, mut signal) = (seconds(timeout)?, Instant::now(), Ok(()));
+        let timeout = seconds(timeout)?;
+        let began = Instant::now();
+        let mut signal = Ok(());
         let waits = || {
             signal = Python::attach(|py| py.check_signals());
             signal.is_ok() && began.elapsed() < timeout

@@ -11,7 +11,8 @@ use crate::units::{counted, percent};
 pub fn to_json(status: &proto::StatusReply) -> Option<Value> {
     let counters = &status.stats.as_ref()?.counters;
     let bytes = |path: &str| counters.get(&format!("kvkeep_gpu_{path}_bytes_total")).copied().unwrap_or_default();
-    let (direct, staged) = (bytes("direct"), bytes("staged"));
+    let direct = bytes("direct");
+    let staged = bytes("staged");
     let copied = direct.saturating_add(staged);
     (copied > 0 || !status.gpus.is_empty()).then(|| {
         json!({
@@ -28,7 +29,8 @@ pub fn lines(copies: &Value) -> Vec<Vec<String>> {
     let bytes = |of: &Value, name: &str| cell(name, &of[name]);
     let paths = match copies["direct_percent"].as_f64() {
         Some(share) => {
-            let (direct, staged) = (bytes(copies, "direct_bytes"), bytes(copies, "staged_bytes"));
+            let direct = bytes(copies, "direct_bytes");
+            let staged = bytes(copies, "staged_bytes");
             format!("{direct} direct ({share} %), {staged} staged")
         }
         None => "none since the server started".to_owned(),

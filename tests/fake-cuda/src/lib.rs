@@ -95,7 +95,9 @@ pub(crate) struct Driver {
 pub(crate) static DRIVER: LazyLock<Driver> = LazyLock::new(|| {
     let parse = |failure: &str| {
         let mut fields = failure.split(':');
-        let (function, nth, code) = (fields.next()?, fields.next()?, fields.next()?);
+        let function = fields.next()?;
+        let nth = fields.next()?;
+        let code = fields.next()?;
         Some((function.to_owned(), if nth == "*" { EVERY_CALL } else { nth.parse().ok()? }, code.parse().ok()?))
     };
     let failures = std::env::var("FAKE_CUDA_FAIL").unwrap_or_default().split(',').filter_map(parse).collect();

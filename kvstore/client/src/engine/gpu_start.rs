@@ -30,7 +30,8 @@ pub fn pin_before_serving(config: &ClientConfig, gpu: &Arc<StagedDevice>, within
 pub fn pin_while(config: &ClientConfig, gpu: &Arc<StagedDevice>, mut waits: impl FnMut() -> bool) -> bool {
     let Some(files) = gpu.pinned_files() else { return false };
     files.begin_claiming();
-    let (config, gpu) = (separate(config), Arc::downgrade(gpu));
+    let config = separate(config);
+    let gpu = Arc::downgrade(gpu);
     let pinning = async move { Ok(pin_all(&Client::connect(config).await?, gpu).await) };
     let (sender, ended) = channel();
     // Without the thread, the channel is disconnected.

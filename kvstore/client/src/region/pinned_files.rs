@@ -224,7 +224,8 @@ impl PinnedFiles {
             {
                 return Ok(false);
             }
-            let (nonce, bytes) = (file.nonce, file.bytes as u64);
+            let nonce = file.nonce;
+            let bytes = file.bytes as u64;
             if !lock(&self.files).contains_key(&nonce) {
                 self.check_room(&file)?;
                 let pinned = Arc::new(self.pin(file)?);

@@ -379,7 +379,8 @@ impl StagedDevice {
         if end == CopyEnd::Copied {
             let bytes =
                 |is_lent| parts.iter().filter(|part| part.lent.is_some() == is_lent).map(|part| part.bytes).sum();
-            let (direct, staged) = (bytes(true), bytes(false));
+            let direct = bytes(true);
+            let staged = bytes(false);
             self.copied.add(direct, staged);
             link.unreported.add(direct, staged);
         }

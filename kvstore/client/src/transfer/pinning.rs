@@ -73,7 +73,8 @@ struct ArenaFollower {
 
 impl ArenaFollower {
     fn new(client: &Client, staged: &Arc<StagedDevice>) -> Self {
-        let (gpu, config) = (Arc::downgrade(staged), client.shared.config.clone());
+        let gpu = Arc::downgrade(staged);
+        let config = client.shared.config.clone();
         let address = client.shared.pool.address();
         Self { client: Arc::downgrade(&client.shared), gpu, config, address, conn: None, listed: None }
     }
@@ -114,8 +115,10 @@ impl ArenaFollower {
     }
 
     async fn report_copies(&mut self, link: &GpuLink) -> Result<()> {
-        let (direct, staged) = (&link.unreported.direct, &link.unreported.staged);
-        let (gpu_direct_bytes, gpu_staged_bytes) = (direct.load(Relaxed), staged.load(Relaxed));
+        let direct = &link.unreported.direct;
+        let staged = &link.unreported.staged;
+        let gpu_direct_bytes = direct.load(Relaxed);
+        let gpu_staged_bytes = staged.load(Relaxed);
         if gpu_direct_bytes + gpu_staged_bytes > 0
             && let Some(conn) = self.conn().await?
         {
@@ -140,7 +143,8 @@ impl ArenaFollower {
         let Some(conn) = self.conn().await?.filter(|conn| conn.hello.may_map && conn.hello.has("loans")) else {
             return Ok(PinProgress::Impossible);
         };
-        let (epoch, listed) = (conn.hello.server_epoch, call(conn, request).await?);
+        let epoch = conn.hello.server_epoch;
+        let listed = call(conn, request).await?;
         let former = self.listed.replace((epoch, listed.files.clone()));
         if let Some((_, nonces)) = former.as_ref().filter(|(former, _)| *former != epoch) {
             files.note_new_server(nonces, &listed.files);
@@ -158,7 +162,8 @@ impl ArenaFollower {
             };
             let added = match open_file(conn, nonce, listed.writable).await {
                 Ok((descriptor, bytes)) => {
-                    let (is_writable, share_bytes) = (listed.writable, listed.share_bytes);
+                    let is_writable = listed.writable;
+                    let share_bytes = listed.share_bytes;
                     Arc::clone(&files).add(ListedFile { nonce, descriptor, bytes, is_writable, share_bytes }).await
                 }
                 Err(error) if error.kind() == ErrorKind::Refused(CoreKind::Denied) => Err(error),

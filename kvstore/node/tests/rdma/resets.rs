@@ -77,7 +77,8 @@ impl ResetNodes {
                 *prefixes += 1;
                 let keys = payload::prefix(*prefixes, BLOCKS);
                 store(&holder.engine, &keys, BYTES, Durability::Cached).await;
-                let (before, cards_before) = (reader.transports().await, by_card());
+                let before = reader.transports().await;
+                let cards_before = by_card();
                 reader.load(&keys, BYTES).await;
                 let has_all_bytes = reader.transports().await.rdma_bytes - before.rdma_bytes == BLOCKS * BYTES as u64;
                 has_all_bytes && by_card().iter().zip(cards_before).all(|(after, before)| *after > before)

@@ -27,7 +27,9 @@ pub struct ArenaShare {
 impl ArenaShare {
     /// Assigns spare files to the tenant, within an equal part of the share, until it has as much unused memory as the arena prepares.
     pub fn claim_spares(&self, arena: &Arena) {
-        let (shared, config, now) = (arena.shared(), arena.config(), Instant::now());
+        let shared = arena.shared();
+        let config = arena.config();
+        let now = Instant::now();
         let mut state = shared.state.lock();
         let has_quota = |tenant: &TenantId| self.owners.contains(tenant);
         let is_rival = |other: &&TenantId| **other != self.tenant && !has_quota(other) && !has_quota(&self.tenant);

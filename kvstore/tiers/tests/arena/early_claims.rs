@@ -64,6 +64,7 @@ fn another_tenant_gets_claimed_memory_without_an_eviction_and_in_new_files() {
         assert_eq!(claim(&arena, 8 * MIB, &[]), 0);
         held.len()
     };
-    let (after_claims, alone) = (fill(true), fill(false));
+    let after_claims = fill(true);
+    let alone = fill(false);
     assert!(after_claims >= alone * 9 / 10, "{after_claims} of {alone} slots");
 }

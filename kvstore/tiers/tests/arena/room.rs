@@ -306,9 +306,11 @@ fn an_arena_that_cannot_grow_serves_with_what_it_has_and_grows_when_it_can() {
     let dir = folder();
     let config = config(dir.path());
     let arena = open_empty(&config);
-    // A folder with the name of the next file prevents its creation.
-    let in_the_way = config.dir.join("arena-0002.slots");
-    std::fs::create_dir(&in_the_way).unwrap();
+    // A folder with the name of a file prevents its creation. Both missing files can be under way at the same time.
+    let in_the_way = ["arena-0002.slots", "arena-0003.slots"].map(|name| config.dir.join(name));
+    for folder in &in_the_way {
+        std::fs::create_dir(folder).unwrap();
+    }
     let slots = fill(&arena, A, 0, 65_536);
     let usage = arena.usage();
     assert!(usage.grow_failures > 0 && usage.file_bytes == 2 * config.file_bytes(), "{usage:?}");
@@ -316,7 +318,9 @@ fn an_arena_that_cannot_grow_serves_with_what_it_has_and_grows_when_it_can() {
     let refused = arena.reserve(A, 65_536, Purpose::Put).map(drop);
     assert!(refused.is_err_and(|r| r.reason != NoRoomReason::Full), "memory is there, the system refuses it");
     assert_adds_up(&arena);
-    std::fs::remove_dir(&in_the_way).unwrap();
+    for folder in &in_the_way {
+        std::fs::remove_dir(folder).unwrap();
+    }
     eventually_blocking("the arena tries to grow again", || put(&arena, A, 9999, 65_536).is_ok());
     assert_adds_up(&arena);
 }

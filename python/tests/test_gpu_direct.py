@@ -44,9 +44,11 @@ def stalled() -> Iterator[None]:
 
 class Store(Kvkeepd):
     def metric(self, name: str) -> float:
+        """Returns NaN, which equals nothing, until the server has published the metric."""
         address = self.flags[self.flags.index("--metrics-listen") + 1]
         with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"http://{address}/metrics") as page:
-            return float(re.search(rf"^kvkeep_{name} (\S+)", page.read().decode(), re.MULTILINE)[1])
+            found = re.search(rf"^kvkeep_{name} (\S+)", page.read().decode(), re.MULTILINE)
+        return float(found[1] if found else "nan")
 
     def configure(self, text: str) -> None:
         (self.folder / "config").write_text(text)

@@ -20,7 +20,7 @@ from kvkeep.connectors.options import StoreOptions
 
 HERE = Path(__file__).parent
 RELEASE = HERE / "release_0_1"
-PAGE = (HERE.parents[1] / "docs/operation/upgrading.md").read_text()
+PAGE = (HERE.parents[1] / "docs/operation/upgrading-old-releases.md").read_text()
 
 
 def listed(name):
@@ -40,7 +40,7 @@ def renames(stderr):
 
 def assert_documented(old, new):
     assert re.search(rf"^\|.*`{re.escape(old)}`.*\|.*`{re.escape(new)}`", PAGE, re.MULTILINE), (
-        f"upgrading.md lacks {old}"
+        f"upgrading-old-releases.md lacks {old}"
     )
 
 

@@ -8,7 +8,7 @@ from build import TOOLS, Build, read_baseline, run, write_baseline
 
 ADVICE = "Restore the name, the number and the type. Something new needs a new name and a new number."
 # The strictest rules, because programs use the names in the generated code, and not only the numbers on the wire.
-RULES = json.dumps({"version": "v2", "breaking": {"use": ["FILE"]}})
+RULES = ["FILE"]
 FILES = "proto/kvkeep/v1/*.proto"
 
 
@@ -20,10 +20,18 @@ def record(build: Build, release: Path) -> None:
         write_baseline(copy, "", list(filter(None, lines)), "//")
 
 
+def waived_rules(release: Path) -> list[str]:
+    """Without `go_package`, Go programs had to name the package in protoc's options, which take precedence over it."""
+    if any("option go_package" in file.read_text() for file in release.glob(FILES)):
+        return []
+    return ["FILE_SAME_GO_PACKAGE"]
+
+
 def breaks(build: Build, release: Path) -> list[str]:
     for file in release.glob(FILES):
         read_baseline(file, "//")
-    flags = ["--against", release / "proto", "--config", RULES, "--error-format=json"]
+    config = json.dumps({"version": "v2", "breaking": {"use": RULES, "except": waived_rules(release)}})
+    flags = ["--against", release / "proto", "--config", config, "--error-format=json"]
     done = run(TOOLS / "buf", "breaking", build.source / "proto", *flags, codes=(0, 100))
     found = [json.loads(line)["message"] for line in done.stdout.splitlines()]
     if done.returncode and not found:

@@ -15,6 +15,7 @@ BREAKS = {
         ("proto/kvkeep/v1/blocks.proto", "message Limits {", "message Limits { bool gone = 999;", 'name "gone"'),
         ("proto/kvkeep/v1/sessions.proto", "rpc Close(", "rpc Shut(", 'RPC "Shut"'),
         ("proto/kvkeep/v1/wire.proto", "uint64 run_bytes", "string run_bytes", '"run_bytes" on message "RegionRuns"'),
+        ("proto/kvkeep/v1/types.proto", None, 'option go_package = "gone/v1";', '"go_package" changed from "gone/v1"'),
     ],
     "rust_sdk": [
         ("sdk.rs", "Client>::server_epoch(", "Client>::gone(", "Client::server_epoch: no function"),

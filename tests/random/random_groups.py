@@ -15,7 +15,7 @@ from random_tests import RandomTest
 
 LOST_HIT = re.compile(r"[\w.]*Violation: (computes more than the engine alone|misses what is stored): ")
 LOST_HIT_RATE = 1 / 60
-"""The share of new sequences in which llama.cpp loses a hit, as CONTRIBUTING.md states it."""
+"""The share of new sequences in which llama.cpp loses a hit, as tests/README.md states it."""
 TOO_SHORT = "the rounds were too short for a result"
 """A crash test ends with this if it found nothing wrong, but the machine was too busy for its clients to store enough."""
 

@@ -197,7 +197,7 @@ def test_lost_hits_fail_only_if_they_significantly_exceed_the_stated_rate(tmp_pa
 
 
 def test_the_rate_of_lost_hits_is_the_stated_one():
-    assert f"one new sequence in {1 / LOST_HIT_RATE:.0f} " in " ".join((ROOT / "CONTRIBUTING.md").read_text().split())
+    assert f"one new sequence in {1 / LOST_HIT_RATE:.0f} " in " ".join((ROOT / "tests/README.md").read_text().split())
 
 
 NEXTEST_LOG = """

@@ -9,7 +9,7 @@ use crate::namespace::Namespace;
 #[pymethods]
 impl Namespace {
     fn describe<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyDict>> {
-        let d = self.call(|engine| engine.describe())?;
+        let d = self.with_engine(|engine| engine.describe())?;
         let dict = pythonize(py, &d)?.cast_into::<PyDict>()?;
         dict.set_item("instance", d.instance.to_string())?;
         dict.set_item("handle", d.handle.map(|h| (h.namespace.0, h.weights_version.0)))?;
@@ -22,7 +22,7 @@ impl Namespace {
     }
 
     fn counters<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
-        Ok(pythonize(py, &self.call(|engine| engine.counters())?)?)
+        Ok(pythonize(py, &self.with_engine(|engine| engine.counters())?)?)
     }
 
     fn __repr__(&self) -> String {

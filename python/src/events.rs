@@ -11,7 +11,7 @@ use pyo3::types::PyTuple;
 
 use crate::args::{self, Call, seconds};
 use crate::error::raise;
-use crate::namespace::{Namespace, STEP};
+use crate::namespace::{Namespace, SIGNAL_CHECK_INTERVAL};
 use crate::text::time;
 
 /// A stream of events. It keeps its namespace alive.
@@ -26,11 +26,11 @@ impl Events {
     /// stream.
     fn wait(&self, py: Python<'_>, until: Option<Instant>) -> PyResult<Option<EventBatch>> {
         loop {
-            let left = until.map_or(STEP, |until| until.saturating_duration_since(Instant::now()));
-            match py.detach(|| self.events.next_batch(left.min(STEP))).map_err(|e| raise(&e))? {
+            let left = until.map_or(SIGNAL_CHECK_INTERVAL, |until| until.saturating_duration_since(Instant::now()));
+            match py.detach(|| self.events.next_batch(left.min(SIGNAL_CHECK_INTERVAL))).map_err(|e| raise(&e))? {
                 NextEvents::Batch(batch) => return EventBatch::of(py, batch).map(Some),
                 NextEvents::End => return Ok(None),
-                NextEvents::Nothing if until.is_some() && left <= STEP => return Ok(None),
+                NextEvents::Nothing if until.is_some() && left <= SIGNAL_CHECK_INTERVAL => return Ok(None),
                 NextEvents::Nothing => py.check_signals()?,
             }
         }
@@ -161,7 +161,7 @@ impl Namespace {
     ) -> PyResult<Events> {
         let call = args::call(call);
         let opening = |engine: &engine::Engine| engine.watch_events(all_namespaces, snapshot, after_sequence, &call);
-        let events = slf.get().call(opening)?;
+        let events = slf.get().with_engine(opening)?;
         Ok(Events { events, _namespace: slf.unbind() })
     }
 }

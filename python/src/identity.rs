@@ -118,7 +118,8 @@ pub(crate) fn _compare_probe(
     for (length, sketch) in late {
         probe.add_late(length, decode(&sketch)?);
     }
-    let results =
-        namespace.run(Some(call), async move |ns, call| probe.compare(&ns, tolerance, late_tolerance, &call).await)?;
+    let results = namespace.with_async_namespace(Some(call), async move |ns, call| {
+        probe.compare(&ns, tolerance, late_tolerance, &call).await
+    })?;
     Ok(results.iter().map(|result| (result.length, result.distance, result.tolerance)).collect())
 }

@@ -278,7 +278,7 @@ impl Namespace {
     #[pyo3(signature = (query, *, call = None))]
     fn lookup_mapped(slf: Bound<'_, Self>, query: &Query, call: Option<&Call>) -> PyResult<MappedPrefix> {
         let (py, query, call) = (slf.py(), query.0.clone(), args::call(call));
-        let mapped = slf.get().call(|engine| engine.lookup_mapped(query, &call))?;
+        let mapped = slf.get().with_engine(|engine| engine.lookup_mapped(query, &call))?;
         let lookup = MappedLookup::new(slf.unbind(), mapped);
         let parts = (0..lookup.mapped.parts.len()).map(|index| MappedPart::of(py, &lookup, index));
         let parts = PyTuple::new(py, parts.collect::<PyResult<Vec<_>>>()?)?.unbind();

@@ -22,27 +22,29 @@ use crate::results::{CachedPrefix, GetResult, Lease, PutResult, codes};
 use crate::text::{opt_time, time};
 
 /// Interval of the checks for signals during a wait.
-pub(crate) const STEP: Duration = Duration::from_millis(200);
+pub(crate) const SIGNAL_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The engine, or `None` after it was closed. Only threads with the GIL lock it, and never while they wait.
-type Slot = Mutex<Option<Arc<Engine>>>;
+type EngineCell = Mutex<Option<Arc<Engine>>>;
 
 /// All existing namespaces, for the end of the interpreter. Only threads with the GIL lock it.
-static ALL: Mutex<Vec<Weak<Slot>>> = Mutex::new(Vec::new());
+static OPEN_ENGINES: Mutex<Vec<Weak<EngineCell>>> = Mutex::new(Vec::new());
 
 /// Closes all namespaces at the end of the interpreter, because calls must not use the memory of deleted objects.
 #[pyfunction]
 pub(crate) fn _close_all(py: Python<'_>) {
-    let engines: Vec<_> = lock(&ALL).iter().filter_map(Weak::upgrade).filter_map(|slot| lock(&slot).take()).collect();
+    let engines: Vec<_> =
+        lock(&OPEN_ENGINES).iter().filter_map(Weak::upgrade).filter_map(|cell| lock(&cell).take()).collect();
     py.detach(|| drop(engines));
     release_unused(py);
     forward_warnings(py);
 }
 
-/// An open namespace with its connections, I/O thread and queues.
+/// An open namespace with its connections, I/O thread and queues. It wraps the SDK's synchronous [`Engine`], whose thread in turn uses
+/// the async [`sdk::Namespace`].
 #[pyclass(frozen, weakref, module = "kvkeep")]
 pub(crate) struct Namespace {
-    slot: Arc<Slot>,
+    cell: Arc<EngineCell>,
     pub(crate) layout: Py<KvLayout>,
 }
 
@@ -50,11 +52,11 @@ impl Namespace {
     pub(crate) fn open(config: EngineConfig, layout: Py<KvLayout>, has_fixed_connections: bool) -> PyResult<Self> {
         let open = if has_fixed_connections { Engine::open_with_fixed_connections } else { Engine::open };
         let engine = open(config).map_err(|e| raise(&e))?;
-        let slot = Arc::new(Mutex::new(Some(Arc::new(engine))));
-        let mut all = lock(&ALL);
-        all.retain(|slot| slot.strong_count() > 0);
-        all.push(Arc::downgrade(&slot));
-        Ok(Self { slot, layout })
+        let cell = Arc::new(Mutex::new(Some(Arc::new(engine))));
+        let mut all = lock(&OPEN_ENGINES);
+        all.retain(|cell| cell.strong_count() > 0);
+        all.push(Arc::downgrade(&cell));
+        Ok(Self { cell, layout })
     }
 
     /// # Errors
@@ -65,11 +67,11 @@ impl Namespace {
 
     /// Returns the engine, or `None` if the namespace was closed. Does not use Python, which may be ending.
     pub(crate) fn engine_if_open(&self) -> Option<Arc<Engine>> {
-        lock(&self.slot).as_ref().map(Arc::clone)
+        lock(&self.cell).as_ref().map(Arc::clone)
     }
 
     /// Runs a call of the async SDK.
-    pub(crate) fn run<T, F>(
+    pub(crate) fn with_async_namespace<T, F>(
         &self,
         call: Option<&Call>,
         methods: impl FnOnce(sdk::Namespace, sdk::Call) -> F + Send + 'static,
@@ -79,11 +81,11 @@ impl Namespace {
         F: Future<Output = sdk::Result<T>> + Send + 'static,
     {
         let call = args::call(call);
-        self.call(move |engine| engine.with_namespace(&call, methods))
+        self.with_engine(move |engine| engine.with_namespace(&call, methods))
     }
 
     /// Runs a method of the engine without the GIL.
-    pub(crate) fn call<T: Send>(&self, method: impl FnOnce(&Engine) -> sdk::Result<T> + Send) -> PyResult<T> {
+    pub(crate) fn with_engine<T: Send>(&self, method: impl FnOnce(&Engine) -> sdk::Result<T> + Send) -> PyResult<T> {
         let engine = self.engine()?;
         Python::attach(|py| {
             let answer = py.detach(move || {
@@ -100,7 +102,7 @@ impl Namespace {
 
     /// Runs a method that may wait for long. Checks for signals such as Ctrl-C in between. `method` returns `None` if
     /// it needs more time.
-    pub(crate) fn call_in_steps<T: Send>(
+    pub(crate) fn wait_with_engine<T: Send>(
         &self,
         within: f64,
         method: impl Fn(&Engine, Duration) -> sdk::Result<Option<T>> + Sync,
@@ -108,8 +110,8 @@ impl Namespace {
         let until = Instant::now() + seconds(within)?.min(MAX_WAIT);
         loop {
             let left = until.saturating_duration_since(Instant::now());
-            let answer = self.call(|engine| method(engine, left.min(STEP)))?;
-            if answer.is_some() || left <= STEP {
+            let answer = self.with_engine(|engine| method(engine, left.min(SIGNAL_CHECK_INTERVAL)))?;
+            if answer.is_some() || left <= SIGNAL_CHECK_INTERVAL {
                 return Ok(answer);
             }
             Python::attach(|py| py.check_signals())?;
@@ -120,7 +122,7 @@ impl Namespace {
 impl Drop for Namespace {
     fn drop(&mut self) {
         // Take it in a statement of its own: the lock must not be held during the wait.
-        let engine = lock(&self.slot).take();
+        let engine = lock(&self.cell).take();
         if let Some(engine) = engine {
             Python::attach(|py| py.detach(|| drop(engine)));
         }
@@ -158,13 +160,13 @@ impl Namespace {
     ) -> PyResult<CachedPrefix> {
         let query = Query::new(keys, key_len, lease, None, promote, statuses, release)?.0;
         let call = args::call(call);
-        Ok(CachedPrefix(Ok(self.call(|engine| engine.lookup(query, &call))?)))
+        Ok(CachedPrefix(Ok(self.with_engine(|engine| engine.lookup(query, &call))?)))
     }
 
     #[pyo3(signature = (queries, *, call = None))]
     fn lookup_many(&self, queries: Vec<PyRef<'_, Query>>, call: Option<&Call>) -> PyResult<Vec<CachedPrefix>> {
         let (queries, call) = (queries.iter().map(|q| q.0.clone()).collect(), args::call(call));
-        let found = self.call(|engine| engine.lookup_many(queries, &call))?;
+        let found = self.with_engine(|engine| engine.lookup_many(queries, &call))?;
         Ok(found.into_iter().map(CachedPrefix).collect())
     }
 
@@ -178,7 +180,7 @@ impl Namespace {
         call: Option<&Call>,
     ) -> PyResult<(Option<Lease>, Bound<'py, PyBytes>)> {
         let (keys, ttl, call) = (args::keys(keys, key_len)?, opt_seconds(ttl)?, args::call(call));
-        let (lease, found) = self.call(|engine| engine.lease(keys, ttl, &call))?;
+        let (lease, found) = self.with_engine(|engine| engine.lease(keys, ttl, &call))?;
         Ok((lease.map(Lease::from), codes(py, found.iter().map(|status| status.code()))))
     }
 
@@ -190,13 +192,13 @@ impl Namespace {
         call: Option<&Call>,
     ) -> PyResult<Option<Lease>> {
         let (ttl, call) = (opt_seconds(ttl)?, args::call(call));
-        Ok(self.call(|engine| engine.renew(LeaseId(lease), ttl, &call))?.map(Lease::from))
+        Ok(self.with_engine(|engine| engine.renew(LeaseId(lease), ttl, &call))?.map(Lease::from))
     }
 
     #[pyo3(signature = (keys, *, key_len = None, call = None))]
     fn touch(&self, keys: &Bound<'_, PyAny>, key_len: Option<usize>, call: Option<&Call>) -> PyResult<u32> {
         let (keys, call) = (args::keys(keys, key_len)?, args::call(call));
-        self.call(|engine| engine.touch(keys, &call))
+        self.with_engine(|engine| engine.touch(keys, &call))
     }
 
     #[pyo3(signature = (keys, buffers, blocks = None, *, key_len = None, parts = None, lease = None, call = None))]
@@ -212,7 +214,9 @@ impl Namespace {
     ) -> PyResult<GetResult> {
         let (items, buffers) = get_items(keys, key_len, parts, buffers, blocks)?;
         let (call, deadline) = (args::call(call), args::deadline_kind(call));
-        Ok(GetResult(self.call(|engine| engine.transfers(deadline).get(items, buffers, lease.map(LeaseId), &call))?))
+        Ok(GetResult(
+            self.with_engine(|engine| engine.transfers(deadline).get(items, buffers, lease.map(LeaseId), &call))?,
+        ))
     }
 
     #[pyo3(signature = (
@@ -241,36 +245,36 @@ impl Namespace {
         let options = PutOptions { parent, first_block, durability, keep, unordered, ttl, priority, token_ids, values };
         let put = put_blocks(keys, key_len, parts, buffers, blocks, options)?;
         let (call, deadline) = (args::call(call), args::deadline_kind(call));
-        Ok(PutResult(self.call(|engine| engine.transfers(deadline).put(put, &call))?))
+        Ok(PutResult(self.with_engine(|engine| engine.transfers(deadline).put(put, &call))?))
     }
 
     #[pyo3(signature = (region, *, timeout = 10.0))]
     fn register_region(&self, region: &Region, #[pyo3(from_py_with = time)] timeout: f64) -> PyResult<bool> {
         let (region, timeout) = (region.region.clone(), seconds(timeout)?);
-        self.call(|engine| engine.register(&region, timeout))
+        self.with_engine(|engine| engine.register(&region, timeout))
     }
 
     #[pyo3(signature = (timeout = 1.0))]
     fn settle(&self, #[pyo3(from_py_with = time)] timeout: f64) -> PyResult<bool> {
         let timeout = seconds(timeout)?;
-        self.call(|engine| engine.settle(timeout))
+        self.with_engine(|engine| engine.settle(timeout))
     }
 
     #[pyo3(signature = (timeout = 10.0))]
     fn ready(&self, #[pyo3(from_py_with = time)] timeout: f64) -> PyResult<bool> {
         let step = |engine: &Engine, within| engine.ready(within).map(|ready| ready.then_some(()));
-        Ok(self.call_in_steps(timeout, step)?.is_some())
+        Ok(self.wait_with_engine(timeout, step)?.is_some())
     }
 
     #[pyo3(signature = (weights_id, *, call = None))]
     fn update_weights(&self, weights_id: &str, call: Option<&Call>) -> PyResult<bool> {
         let call = args::call(call);
-        self.call(|engine| engine.update_weights(weights_id, &call))
+        self.with_engine(|engine| engine.update_weights(weights_id, &call))
     }
 
     #[pyo3(signature = (name, value = None, *, call = None))]
     fn note(&self, name: String, value: Option<String>, call: Option<&Call>) -> PyResult<Option<String>> {
-        self.run(call, async move |ns, call| ns.note(&name, value.as_deref(), &call).await)
+        self.with_async_namespace(call, async move |ns, call| ns.note(&name, value.as_deref(), &call).await)
     }
 
     #[pyo3(signature = (keys, *, key_len = None, call = None))]
@@ -281,7 +285,7 @@ impl Namespace {
         call: Option<&Call>,
     ) -> PyResult<(u32, u32, u32)> {
         let keys = args::keys(keys, key_len)?;
-        let sum = self.run(call, async move |ns, call| ns.remove(&keys, &call).await)?;
+        let sum = self.with_async_namespace(call, async move |ns, call| ns.remove(&keys, &call).await)?;
         Ok((sum.removed, sum.absent, sum.held))
     }
 
@@ -294,7 +298,7 @@ impl Namespace {
         call: Option<&Call>,
     ) -> PyResult<(u32, u32, u32)> {
         let (keys, tier) = (args::keys(keys, key_len)?, args::tier(tier)?);
-        let sum = self.run(call, async move |ns, call| ns.prefetch(&keys, tier, &call).await)?;
+        let sum = self.with_async_namespace(call, async move |ns, call| ns.prefetch(&keys, tier, &call).await)?;
         Ok((sum.started, sum.already, sum.refused))
     }
 
@@ -310,7 +314,7 @@ impl Namespace {
     }
 
     fn close(&self, py: Python<'_>) {
-        let engine = lock(&self.slot).take();
+        let engine = lock(&self.cell).take();
         py.detach(|| drop(engine));
         release_unused(py);
         forward_warnings(py);

@@ -55,7 +55,10 @@ impl Sessions {
             parent: parent.map(|(id, blocks)| ForkOrigin { id, blocks }),
         }
         .with_kind(kind(durability)?);
-        let (info, made) = self.0.get().run(call, async move |ns, call| ns.sessions().open(&id, &open, &call).await)?;
+        let (info, made) = self
+            .0
+            .get()
+            .with_async_namespace(call, async move |ns, call| ns.sessions().open(&id, &open, &call).await)?;
         Ok((info.into(), made))
     }
 
@@ -72,7 +75,7 @@ impl Sessions {
         let (ttl, attributes) = (opt_seconds(ttl)?, attributes.unwrap_or_default());
         let open =
             OpenSession { durability: None, ttl, priority, attributes, parent: None }.with_kind(kind(durability)?);
-        let (name, info, made) = self.0.get().run(call, async move |ns, call| {
+        let (name, info, made) = self.0.get().with_async_namespace(call, async move |ns, call| {
             let (own, info, made) = ns.sessions().open_private(&id, &open, &call).await?;
             let all = own.client().admin().namespaces(&call).await?;
             Ok((all.into_iter().find(|n| n.namespace_id == own.handle.namespace.0).map(|n| n.name), info, made))
@@ -111,7 +114,7 @@ impl Sessions {
             content: content.collect(),
         };
         let required = parsed(if_revision)?;
-        let (all, revision) = self.0.get().run(call, async move |ns, call| match required {
+        let (all, revision) = self.0.get().with_async_namespace(call, async move |ns, call| match required {
             Some(required) => ns
                 .sessions()
                 .at(&id, required)
@@ -158,18 +161,22 @@ impl Sessions {
             None if implicit => ns.sessions().save_implicit(&id, &conversation, &options, &call).await,
             None => ns.sessions().save(&id, &conversation, &options, &call).await,
         };
-        Saved::new(py, self.0.get().run(call, method)?)
+        Saved::new(py, self.0.get().with_async_namespace(call, method)?)
     }
 
     #[pyo3(signature = (id, *, call = None))]
     fn branches(&self, id: String, call: Option<&Call>) -> PyResult<Vec<SessionInfo>> {
-        let all = self.0.get().run(call, async move |ns, call| ns.sessions().branches(&id, &call).await)?;
+        let all =
+            self.0.get().with_async_namespace(call, async move |ns, call| ns.sessions().branches(&id, &call).await)?;
         Ok(all.into_iter().map(SessionInfo::from).collect())
     }
 
     #[pyo3(signature = (id, *, call = None))]
     fn get(&self, id: String, call: Option<&Call>) -> PyResult<SessionInfo> {
-        self.0.get().run(call, async move |ns, call| ns.sessions().get(&id, &call).await).map(SessionInfo::from)
+        self.0
+            .get()
+            .with_async_namespace(call, async move |ns, call| ns.sessions().get(&id, &call).await)
+            .map(SessionInfo::from)
     }
 
     #[pyo3(signature = (
@@ -195,7 +202,7 @@ impl Sessions {
             attributes: attributes.unwrap_or_default(),
         }
         .with_kind(kind(durability)?);
-        let (found, _) = self.0.get().run(call, async move |ns, call| match active_only {
+        let (found, _) = self.0.get().with_async_namespace(call, async move |ns, call| match active_only {
             true => ns.sessions().list_active(&which, limit, &call).await,
             false => ns.sessions().list(&which, limit, &call).await,
         })?;
@@ -211,7 +218,7 @@ impl Sessions {
         call: Option<&Call>,
     ) -> PyResult<Vec<Option<Bound<'py, PyBytes>>>> {
         let revision = parsed(revision)?;
-        let all = self.0.get().run(call, async move |ns, call| match revision {
+        let all = self.0.get().with_async_namespace(call, async move |ns, call| match revision {
             Some(revision) => ns.sessions().at(&id, revision).manifest(&call).await,
             None => ns.sessions().manifest_all(&id, &call).await,
         })?;
@@ -227,7 +234,7 @@ impl Sessions {
         call: Option<&Call>,
     ) -> PyResult<Restored> {
         let restore = Restore { tier: args::tier(tier)?, lease: opt_seconds(lease)? };
-        let ended = self.0.get().run(call, async move |ns, call| {
+        let ended = self.0.get().with_async_namespace(call, async move |ns, call| {
             let mut restoring = ns.sessions().restore(&id, &restore, &call).await?;
             while restoring.progress().await?.is_some() {}
             let revision = restoring.revision();
@@ -250,7 +257,7 @@ impl Sessions {
             Some(at) => Ok((ns.sessions().at(&id, at).tokens(first, count, &call).await?, revision)),
             None => ns.sessions().tokens_with_revision(&id, first, count, &call).await,
         };
-        self.0.get().run(call, method).map(Tokens::from)
+        self.0.get().with_async_namespace(call, method).map(Tokens::from)
     }
 
     #[pyo3(signature = (id, to, at_block = None, *, if_revision = None, call = None))]
@@ -263,7 +270,7 @@ impl Sessions {
         call: Option<&Call>,
     ) -> PyResult<(SessionInfo, bool)> {
         let required = parsed(if_revision)?;
-        let (info, made) = self.0.get().run(call, async move |ns, call| match required {
+        let (info, made) = self.0.get().with_async_namespace(call, async move |ns, call| match required {
             Some(required) => ns.sessions().at(&id, required).fork(&to, at_block, &call).await,
             None => ns.sessions().fork(&id, &to, at_block, &call).await,
         })?;
@@ -284,18 +291,24 @@ impl Sessions {
             Some(required) => ns.sessions().at(&id, required).truncate(blocks, keep_tokens, &call).await,
             None => ns.sessions().truncate(&id, blocks, keep_tokens, &call).await,
         };
-        self.0.get().run(call, method).map(SessionInfo::from)
+        self.0.get().with_async_namespace(call, method).map(SessionInfo::from)
     }
 
     #[pyo3(signature = (id, tier = "dram", *, call = None))]
     fn pin(&self, id: String, tier: &str, call: Option<&Call>) -> PyResult<SessionInfo> {
         let tier = args::tier(tier)?;
-        self.0.get().run(call, async move |ns, call| ns.sessions().pin(&id, tier, &call).await).map(SessionInfo::from)
+        self.0
+            .get()
+            .with_async_namespace(call, async move |ns, call| ns.sessions().pin(&id, tier, &call).await)
+            .map(SessionInfo::from)
     }
 
     #[pyo3(signature = (id, *, call = None))]
     fn unpin(&self, id: String, call: Option<&Call>) -> PyResult<SessionInfo> {
-        self.0.get().run(call, async move |ns, call| ns.sessions().unpin(&id, &call).await).map(SessionInfo::from)
+        self.0
+            .get()
+            .with_async_namespace(call, async move |ns, call| ns.sessions().unpin(&id, &call).await)
+            .map(SessionInfo::from)
     }
 
     #[pyo3(signature = (id, *, finished = false, paused = false, due_in = None, priority = None, call = None))]
@@ -319,18 +332,21 @@ impl Sessions {
         if hints.is_empty() {
             return Err(PyValueError::new_err("a hint needs finished, paused, due_in or priority"));
         }
-        self.0.get().run(call, async move |ns, call| ns.sessions().hint(&id, &hints, &call).await)
+        self.0.get().with_async_namespace(call, async move |ns, call| ns.sessions().hint(&id, &hints, &call).await)
     }
 
     #[pyo3(signature = (id, *, call = None))]
     fn close(&self, id: String, call: Option<&Call>) -> PyResult<SessionInfo> {
-        self.0.get().run(call, async move |ns, call| ns.sessions().close(&id, &call).await).map(SessionInfo::from)
+        self.0
+            .get()
+            .with_async_namespace(call, async move |ns, call| ns.sessions().close(&id, &call).await)
+            .map(SessionInfo::from)
     }
 
     #[pyo3(signature = (id, *, if_revision = None, call = None))]
     fn delete(&self, id: String, if_revision: Option<&str>, call: Option<&Call>) -> PyResult<bool> {
         let required = parsed(if_revision)?;
-        self.0.get().run(call, async move |ns, call| match required {
+        self.0.get().with_async_namespace(call, async move |ns, call| match required {
             Some(required) => ns.sessions().at(&id, required).delete(&call).await.map(|()| true),
             None => ns.sessions().delete(&id, &call).await,
         })

@@ -140,7 +140,7 @@ impl Namespace {
         #[pyo3(from_py_with = time)] timeout: f64,
     ) -> PyResult<Vec<Completion>> {
         let step = |engine: &Engine, within| engine.wait(queue, max, within).map(|d| (!d.is_empty()).then_some(d));
-        let done = self.call_in_steps(timeout, step)?;
+        let done = self.wait_with_engine(timeout, step)?;
         done.unwrap_or_default().into_iter().map(|done| Completion::of(py, done)).collect()
     }
 

@@ -17,7 +17,7 @@ use crate::connection::Hello;
 use crate::endpoint::Target;
 use crate::error::Result;
 use crate::process::lock;
-use crate::transport::{ClientInner, Counters};
+use crate::rpc::{ClientInner, Counters};
 
 /// Time for a hello after the search for a server has used up the deadline. A refusal arrives within it, and says more than `late`.
 const LAST_HELLO: Duration = Duration::from_millis(50);

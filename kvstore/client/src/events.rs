@@ -8,7 +8,7 @@ use crate::client::Client;
 use crate::connection::blocks;
 use crate::convert;
 use crate::error::{Error, Result};
-use crate::transport::Safety;
+use crate::rpc::Safety;
 
 /// Options of an event stream.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -23,7 +23,7 @@ impl Namespace {
     /// Other errors mean that the call is invalid.
     pub async fn get(&self, items: &[GetItem], lease: Option<LeaseId>, call: &Call) -> Result<Vec<GetResult>> {
         let mut sink = vec![BytesMut::new(); items.len()];
-        let mut parts = self.fetch(items, lease, call, &mut sink).await?;
+        let mut parts = self.get_through_socket(items, lease, call, &mut sink).await?;
         for (n, part) in parts.iter_mut().enumerate().filter(|(_, part)| part.is_hit()) {
             part.data = std::mem::take(&mut sink[n]).freeze();
         }
@@ -40,7 +40,7 @@ impl Namespace {
         call: &Call,
     ) -> Result<Vec<GetResult>> {
         check_buffer_count(items.len(), buffers.len())?;
-        self.fetch(items, lease, call, &mut buffers).await
+        self.get_through_socket(items, lease, call, &mut buffers).await
     }
 }
 

@@ -20,7 +20,7 @@
 //! 1. [`engine`]: the synchronous API for inference engines. [`identity`]: which of them share blocks.
 //! 2. [`client`]: the async API. [`namespace`], [`lookup`], [`get`] and [`put`] have the calls on blocks,
 //!    [`sessions`], [`events`] and [`admin`] the others. `transfer` moves the bytes, with one route for each kind of memory.
-//! 3. `stripes`: one transfer on several TCP connections. `transport`: hello, deadline and retries (limited by [`budget`]) of every call.
+//! 3. `stripes`: one transfer on several TCP connections. `rpc`: hello, deadline and retries (limited by [`budget`]) of every call.
 //! 4. [`clusters`]: whether the servers of an endpoint belong together.
 //!    [`block_protocol`]: connections of the block protocol. [`connection`]: one gRPC connection.
 //! 5. `endpoint`: the address of a server. [`embedded`]: private servers that are started on demand.
@@ -60,6 +60,7 @@ mod process;
 mod prompt_report;
 pub mod put;
 pub mod region;
+mod rpc;
 #[cfg(test)]
 #[path = "../../../tests/server/src/seeds.rs"]
 mod seeds;
@@ -68,7 +69,6 @@ pub mod sessions;
 mod started_call;
 mod stripes;
 mod transfer;
-mod transport;
 mod unix_socket;
 mod value_layouts;
 
@@ -103,6 +103,6 @@ pub use put::{PartOutcome, Put, PutBlock, PutPart};
 pub use region::geometry::Geometry;
 pub use region::mapped::{MappedBytes, MappedPart};
 pub use region::{MemoryOwner, MemorySlice, Region};
+pub use rpc::Counters;
 pub use sessions::{OpenSession, SessionInfo, Sessions};
 pub use transfer::registered::MappedPrefix;
-pub use transport::Counters;

@@ -76,8 +76,8 @@ impl<D> Put<D> {
 }
 
 impl Put<MemorySlice> {
-    /// Returns a put of some of the blocks, whose parts were copied to `places`.
-    pub(crate) fn staged(&self, blocks: Range<usize>, places: Vec<MemorySlice>) -> Self {
+    /// Returns a put of some of the blocks, which reads their parts from `places`.
+    pub(crate) fn blocks_from(&self, blocks: Range<usize>, places: Vec<MemorySlice>) -> Self {
         let mut places = places.into_iter();
         let moved = |(part, place): (&PutPart<MemorySlice>, MemorySlice)| PutPart {
             data: place.with_values(part.data.values.clone()),
@@ -201,10 +201,10 @@ impl Namespace {
     /// If the server is unreachable, all parts are refused, or the call fails if [`crate::OnUnreachable::Errors`] is
     /// configured.
     pub async fn put(&self, put: &Put, call: &Call) -> Result<Vec<PartOutcome>> {
-        self.store_bytes(put, call).await
+        self.put_bytes(put, call).await
     }
 
-    fn store_bytes<'a>(&'a self, put: &'a Put, call: &'a Call) -> BoxFuture<'a, Result<Vec<PartOutcome>>> {
-        Box::pin(self.store(put, call))
+    fn put_bytes<'a>(&'a self, put: &'a Put, call: &'a Call) -> BoxFuture<'a, Result<Vec<PartOutcome>>> {
+        Box::pin(self.put_in_steps(put, call))
     }
 }

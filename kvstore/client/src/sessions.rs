@@ -46,7 +46,7 @@ use crate::call::Call;
 use crate::convert;
 use crate::error::Result;
 use crate::namespace::Namespace;
-use crate::transport::{ControlRequest, Safety};
+use crate::rpc::{ControlRequest, Safety};
 use info::session_of;
 
 pub use at_revision::SessionAt;

@@ -14,7 +14,7 @@ use futures_util::stream::FuturesUnordered;
 use crate::block_protocol::breaker::BreakerState;
 use crate::config::Transport;
 use crate::error::{Error, Result};
-use crate::transport::ClientInner;
+use crate::rpc::ClientInner;
 
 /// A shorter stripe is not worth its call.
 const MIN_STRIPE_BYTES: u64 = 2 << 20;

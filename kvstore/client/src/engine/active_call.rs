@@ -7,10 +7,10 @@ use std::time::Instant;
 
 use kvkeep_core::MissReason;
 
+use super::call_in_pieces::CallInPieces;
 use super::fallback::Miss;
 use super::io::Io;
 use super::queue::{Outcome, PendingCall, Queue, Request};
-use super::transfer_call::TransferCall;
 use crate::call::Call;
 use crate::error::{ErrorKind, Result};
 use crate::process::lock;
@@ -84,7 +84,7 @@ pub(super) async fn answer(
     until: Instant,
     pending: &PendingCall,
 ) -> Result<Outcome> {
-    let transfer = || TransferCall::new(io, call, until, request.is_sliding(), pending);
+    let transfer = || CallInPieces::new(io, call, until, request.is_sliding(), pending);
     match request {
         Request::Get { items, buffers, lease, .. } => transfer().get(items, buffers, *lease).await.map(Outcome::Get),
         Request::Put(put, _) => transfer().put(put).await.map(Outcome::Put),

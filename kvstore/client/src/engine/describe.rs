@@ -16,7 +16,7 @@ use crate::config::Route;
 use crate::error::Result;
 use crate::process::lock;
 use crate::region::Region;
-use crate::transport::Counters;
+use crate::rpc::Counters;
 
 /// Timeout for the status from the I/O thread.
 const MAX_ANSWER: Duration = Duration::from_millis(200);
@@ -87,7 +87,7 @@ impl Engine {
     pub fn describe(&self) -> Result<Description> {
         let state = self.state()?;
         let (instance, counts) = (state.io.client.config().instance, *lock(&state.io.counts));
-        // Only the I/O thread uses the client, see `lifecycle`.
+        // Only the I/O thread uses the client, see `process_state`.
         let answer = state.ask(MAX_ANSWER, async |io: Arc<Io>| {
             let client = &io.client;
             (io.health.status(), client.route(), client.breaker(), client.hello(), client.counters())

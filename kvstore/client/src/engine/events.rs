@@ -14,7 +14,7 @@ use tokio::sync::mpsc::UnboundedSender;
 use tokio::task::AbortHandle;
 
 use super::Engine;
-use super::lifecycle::Job;
+use super::process_state::Job;
 use crate::call::Call;
 use crate::error::Result;
 use crate::events::Watch;
@@ -99,7 +99,7 @@ impl Events {
         };
         match lock(&reader.batches).recv_timeout(within.min(super::MAX_WAIT)) {
             Ok(Ok(batch)) => {
-                // Only the I/O thread wakes tasks, see `lifecycle`.
+                // Only the I/O thread wakes tasks, see `process_state`.
                 let taken = Arc::clone(&reader.taken);
                 reader.post(Box::new(move |_| taken.notify_one()));
                 Ok(NextEvents::Batch(batch))

@@ -12,8 +12,8 @@ use crate::error::Result;
 use crate::process::fresh_instance;
 use crate::region::page_tables::PageTables;
 use crate::region::staging::{StagedDevice, default_pinned_bytes};
+use crate::rpc::bounded;
 use crate::transfer::pinning::{list_files, pin_all};
-use crate::transport::bounded;
 
 /// Time between two questions whether a start should still wait.
 const WAIT_CHECK: Duration = Duration::from_millis(20);

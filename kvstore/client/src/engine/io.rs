@@ -16,10 +16,10 @@ use serde::Serialize;
 
 use super::config::EngineConfig;
 use super::fallback::Miss;
+use super::piece_scheduler::PieceScheduler;
 use super::renewals::LeaseRenewals;
-use super::schedule::TransferSchedule;
+use super::schedule::PieceSchedule;
 use super::server_health::ServerHealth;
-use super::transfers::TransferScheduler;
 use crate::block_protocol::pending_release::PendingRelease;
 use crate::block_protocol::pool::for_transfers;
 use crate::call::Call;
@@ -39,7 +39,7 @@ pub(super) struct Io {
     pub(super) config: Arc<EngineConfig>,
     pub(super) health: Arc<ServerHealth>,
     /// Limits the calls that transfer blocks, so that some connections remain free for lookups.
-    pub(super) transfers: TransferScheduler,
+    pub(super) scheduler: PieceScheduler,
     pub(super) renewals: LeaseRenewals,
     /// The server was overloaded and has refused a lookup. No lookup is sent before this time.
     next_lookup: Mutex<Option<Instant>>,
@@ -86,12 +86,12 @@ impl Io {
     pub(super) fn new(client: Client, config: Arc<EngineConfig>) -> Self {
         let connections = for_transfers(config.client.block_connections);
         // A server with the same processors admits twice as many transfers, so saves alone do not make it refuse lookups.
-        let schedule = TransferSchedule::new(connections, 2 * processors());
+        let schedule = PieceSchedule::new(connections, 2 * processors());
         Self {
             health: Arc::new(ServerHealth::new(client.clone(), Arc::clone(&config))),
             client,
             config,
-            transfers: TransferScheduler::new(schedule),
+            scheduler: PieceScheduler::new(schedule),
             renewals: LeaseRenewals::default(),
             next_lookup: Mutex::default(),
             in_flight: AtomicUsize::new(0),

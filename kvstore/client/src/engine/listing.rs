@@ -5,14 +5,14 @@ use std::time::Duration;
 use kvkeep_core::reserved_names::{SYSTEM_PREFIX, is_private};
 use kvkeep_proto::v1::NamespaceInfo;
 
-use super::{EngineConfig, MAX_WAIT, naming};
+use super::{EngineConfig, MAX_WAIT, namespace_names};
 use crate::call::Call;
 use crate::client::Client;
 use crate::config::ClientConfig;
 use crate::convert;
 use crate::error::{Error, Result};
 use crate::process::fresh_instance;
-use crate::transport::bounded;
+use crate::rpc::bounded;
 
 /// Returns the namespaces of the caller's own tenant, without those of the server and of private sessions. It registers nothing,
 /// and uses a connection and a thread of its own, so it also works in a forked child.
@@ -37,7 +37,7 @@ impl EngineConfig {
     /// [`namespaces`], which gets the deadline of the client.
     pub fn of_existing(client: ClientConfig, name: &str) -> Result<Self> {
         let all = with_private_sessions(&client, client.deadline)?;
-        let found = naming::pick(&all, name)?.clone();
+        let found = namespace_names::pick(&all, name)?.clone();
         Ok(Self { client, ..Self::new(found.name, convert::layout_from_proto(found.layout)?, found.weights_id) })
     }
 }

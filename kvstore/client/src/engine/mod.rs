@@ -44,29 +44,31 @@
 //! the fork. The first call in the child creates a new state with a new instance id. Regions stay usable and are
 //! registered again. Tickets, completions and event descriptors belong to the parent only.
 //!
-//! Read the modules in this order:
+//! Read the modules in the order in which a put passes them:
 //!
-//! 1. [`config`](EngineConfig)
-//! 2. `lifecycle`: state of a process: I/O thread, client and queues
-//! 3. `server_health`: whether the server is reachable
-//! 4. `io`: calls on the thread
-//! 5. `active_call`: a running call and its result. A get or put is a `transfer_call`, whose pieces `transfers` moves by the `schedule`
-//! 6. `submit`, `calls`, `transfer_methods`: the methods for engines
-//! 7. `queue`, `fallback` (errors become misses), `control_calls` (sessions, lists, removals), `events`, `describe`,
-//!    `listing`, `naming`, `renewals`
+//! 1. [`config`](EngineConfig), and `process_state`: the I/O thread, client and queues of one process
+//! 2. On the caller's thread, `get_and_put`, `blocking_calls` and `submit` have the public methods, which post a job to the I/O thread.
+//! 3. There, `active_call` makes sure that the caller gets exactly one result, directly or through a `queue`.
+//! 4. `call_in_pieces` divides a get or put into pieces, and `piece_scheduler` starts each when the `schedule` gives it a turn.
+//! 5. `io` runs a piece or a lookup on the async [`Namespace`](crate::Namespace), if `server_health` finds the server reachable.
+//!    `fallback` turns its errors into misses.
+//! 6. Beside this path: `control_calls` (sessions, lists, removals), `events`, `describe`, `listing`, `namespace_names`, `renewals`
 
 mod active_call;
-mod calls;
+mod blocking_calls;
+mod call_in_pieces;
 mod config;
 mod control_calls;
 mod describe;
 mod events;
 mod fallback;
+mod get_and_put;
 mod gpu_start;
 mod io;
-mod lifecycle;
 mod listing;
-mod naming;
+mod namespace_names;
+mod piece_scheduler;
+mod process_state;
 mod queue;
 mod renewals;
 mod schedule;
@@ -76,9 +78,6 @@ mod submit;
 mod tests;
 #[cfg(test)]
 mod timing_tests;
-mod transfer_call;
-mod transfer_methods;
-mod transfers;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -86,27 +85,27 @@ use std::time::Duration;
 pub use config::{EngineConfig, MAX_IN_FLIGHT, MAX_QUEUES};
 pub use describe::{Description, RegionState};
 pub use events::{Events, NextEvents};
+pub use get_and_put::EngineTransfers;
 pub use gpu_start::{page_tables, pin_before_serving, pin_while};
 pub use io::EngineCounters;
 pub use listing::namespaces;
 pub use queue::{Completion, DeadlineKind, Outcome, QueueLengths, Ticket};
-pub use transfer_methods::EngineTransfers;
 
 use crate::block_protocol::faults::Fault;
 use crate::call::Call;
 use crate::error::Result;
 use crate::process::PerProcess;
-use lifecycle::Lifecycle;
+use process_state::ProcessState;
 
 /// Maximum deadline of a call. Longer ones are shortened.
 pub const MAX_DEADLINE: Duration = Duration::from_secs(600);
 /// Maximum wait of methods with an own time limit. Longer ones are shortened.
 pub const MAX_WAIT: Duration = Duration::from_secs(3600);
 
-/// The store of an engine. All threads can share it.
+/// An inference engine's handle to one namespace, with the thread that runs its calls. All threads can share it.
 pub struct Engine {
     config: Arc<EngineConfig>,
-    state: PerProcess<Lifecycle>,
+    state: PerProcess<ProcessState>,
     has_fixed_connections: bool,
 }
 
@@ -130,7 +129,7 @@ impl Engine {
     fn create(config: EngineConfig, has_fixed_connections: bool) -> Result<Self> {
         config.validate()?;
         let config = Arc::new(config);
-        let state = PerProcess::of(Lifecycle::new(&config, has_fixed_connections, None)?);
+        let state = PerProcess::of(ProcessState::new(&config, has_fixed_connections, None)?);
         Ok(Self { config, state, has_fixed_connections })
     }
 
@@ -157,8 +156,8 @@ impl Engine {
     }
 
     /// Returns the state of this process. Creates a new one in a forked child.
-    fn state(&self) -> Result<&Lifecycle> {
-        self.state.get_or_try(|parents| Lifecycle::new(&self.config, self.has_fixed_connections, parents))
+    fn state(&self) -> Result<&ProcessState> {
+        self.state.get_or_try(|parents| ProcessState::new(&self.config, self.has_fixed_connections, parents))
     }
 
     fn within(&self, call: &Call) -> Duration {

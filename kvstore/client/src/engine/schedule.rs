@@ -81,14 +81,14 @@ impl TransferLane {
 
 /// All transfers of an engine that can move.
 #[derive(Debug)]
-pub(super) struct TransferSchedule {
+pub(super) struct PieceSchedule {
     lanes: [TransferLane; 2],
     max_moving: usize,
     /// If both directions wait for a connection, they take turns.
     last_started: usize,
 }
 
-impl TransferSchedule {
+impl PieceSchedule {
     /// Each moving piece can occupy one of `connections`. Neither direction takes more than two thirds of them.
     pub(super) fn new(connections: usize, max_saves: usize) -> Self {
         let share = connections - connections.div_ceil(3).min(connections - 1);

@@ -25,7 +25,7 @@ use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
 use crate::namespace::Namespace;
 use crate::process::lock;
-use crate::transport::bounded;
+use crate::rpc::bounded;
 
 /// First pause between two checks. It doubles each time.
 const FIRST_PAUSE: Duration = Duration::from_millis(25);

@@ -10,7 +10,7 @@ use kvkeep_core::ids::LeaseId;
 
 use super::Engine;
 use super::active_call::{ActiveCall, Recipient};
-use super::lifecycle::Lifecycle;
+use super::process_state::ProcessState;
 use super::queue::{Completion, DeadlineKind, Outcome, PendingCall, Queue, Request, Ticket};
 use crate::call::Call;
 use crate::error::{Error, Result};
@@ -82,7 +82,7 @@ impl Engine {
         }))
     }
 
-    fn begin(&self, state: &Lifecycle, pending: Arc<PendingCall>, request: Request, to: Recipient, call: Call) {
+    fn begin(&self, state: &ProcessState, pending: Arc<PendingCall>, request: Request, to: Recipient, call: Call) {
         let until = self.until(&call);
         state.remember_regions(request.regions());
         let running = ActiveCall::new(&state.io, pending, request, to);
@@ -141,7 +141,7 @@ impl Engine {
         Ok(cancel_calls(state, pending.collect()))
     }
 
-    fn queue_of<'a>(&self, state: &'a Lifecycle, queue: usize) -> Result<&'a Arc<Queue>> {
+    fn queue_of<'a>(&self, state: &'a ProcessState, queue: usize) -> Result<&'a Arc<Queue>> {
         state.queues.get(queue).ok_or_else(|| {
             Error::invalid("there is no such queue").with("queue", queue).with("queues", state.queues.len())
         })
@@ -152,11 +152,11 @@ impl Engine {
     }
 }
 
-fn cancel_calls(state: &Lifecycle, pending: Vec<Arc<PendingCall>>) -> usize {
+fn cancel_calls(state: &ProcessState, pending: Vec<Arc<PendingCall>>) -> usize {
     let taken: Vec<_> = pending.into_iter().filter(|f| f.mark_cancelled()).collect();
     let n = taken.len();
     if n > 0 {
-        // Only the I/O thread wakes tasks, see `lifecycle`.
+        // Only the I/O thread wakes tasks, see `process_state`.
         state.post(Box::new(move |_| taken.iter().for_each(|f| f.cancel.notify_one())));
     }
     n

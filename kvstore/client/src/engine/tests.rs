@@ -279,7 +279,7 @@ fn what_was_inherited_is_not_used() {
     let engine = Engine::open(config(&nowhere(), |_| {})).unwrap();
     let state = engine.state().unwrap();
     assert_eq!(state.generation, 0);
-    let child = Lifecycle::new(&engine.config, false, Some(state)).unwrap();
+    let child = ProcessState::new(&engine.config, false, Some(state)).unwrap();
     assert_eq!(child.generation, 1);
     assert_ne!(child.io.client.config().instance, state.io.client.config().instance);
     use std::os::fd::AsRawFd as _;

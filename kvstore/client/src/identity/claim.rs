@@ -22,7 +22,7 @@ use crate::config::ClientConfig;
 use crate::error::{Error, ErrorKind, Result};
 use crate::namespace::Namespace;
 use crate::process::fresh_instance;
-use crate::transport::bounded;
+use crate::rpc::bounded;
 
 /// Bytes of a name that leave space for its suffixes.
 pub const MAX_STEM_BYTES: usize = 230;

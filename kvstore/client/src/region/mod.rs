@@ -27,6 +27,7 @@ pub mod device;
 pub mod geometry;
 pub(crate) mod gpu_link;
 pub mod gpu_tier;
+pub(crate) mod heap;
 pub(crate) mod loan;
 pub mod mapped;
 pub mod maps;
@@ -35,7 +36,6 @@ pub(crate) mod pacing;
 pub mod page_tables;
 pub(crate) mod pinned_files;
 pub mod staging;
-pub(crate) mod unshared;
 
 use std::collections::HashMap;
 use std::fs::File;

@@ -13,8 +13,8 @@ use crate::call::Call;
 use crate::connection::sessions;
 use crate::convert;
 use crate::error::{Error, ErrorKind, Result};
+use crate::rpc::Safety;
 use crate::sessions::Sessions;
-use crate::transport::Safety;
 
 const METHOD: &str = "restore_session";
 /// The server stops loading at most this long before the deadline, so that its result arrives in time.

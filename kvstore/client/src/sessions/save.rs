@@ -14,9 +14,9 @@ use super::save_in_steps::SdkSave;
 use crate::call::Call;
 use crate::convert;
 use crate::error::{ErrorKind, Result};
+use crate::rpc::Safety;
 use crate::sessions::{ListSessions, OpenSession, Opening, Sessions};
 use crate::started_call::StartedCall;
-use crate::transport::Safety;
 
 /// Options of [`Sessions::save`]. Begin with the default, and set the fields that differ.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -1,12 +1,12 @@
 //! Moves the bytes of gets and puts. The fastest way depends on who can access the caller's memory, so each kind has its own route,
 //! and this file chooses among them:
 //!
-//! | route | memory | who copies |
-//! |---|---|---|
-//! | `registered` | shared with the server | the server, or its disk |
-//! | `heap` | private to the process, on the server's host | threads of the SDK |
-//! | `gpu` | on a GPU | the GPU |
-//! | `socket` | any host memory, if no other route works | the kernel |
+//! | route | memory | who copies | functions |
+//! |---|---|---|---|
+//! | `registered` | shared with the server | the server, or its disk | `get_into_registered`, `put_from_registered` |
+//! | `heap` | private to the process, on the server's host | threads of the SDK | `get_into_heap`, `put_from_heap` |
+//! | `gpu` | on a GPU | the GPU | `get_into_gpu`, `put_from_gpu` |
+//! | `socket` | any host memory, if no other route works | the kernel | `get_through_socket`, `put_step_through_socket` |
 //!
 //! `heap` and `gpu` access the server's slots directly where they may, and otherwise pass the blocks through registered memory
 //! (`staging`). Every put uses the messages in `reserve`, and collects its results in `progress`.
@@ -56,11 +56,11 @@ impl Namespace {
     ) -> Result<Vec<GetResult>> {
         check_buffer_count(items.len(), buffers.len())?;
         if buffers.iter().any(MemorySlice::is_on_device) {
-            self.get_into_device(items, buffers, lease, call).await
+            self.get_into_gpu(items, buffers, lease, call).await
         } else if buffers.iter().all(MemorySlice::is_shared) {
-            self.get_into_shared(items, buffers, lease, call, None).await
+            self.get_into_registered(items, buffers, lease, call, None).await
         } else {
-            self.get_into_unshared(items, buffers, lease, call).await
+            self.get_into_heap(items, buffers, lease, call).await
         }
     }
 
@@ -72,23 +72,24 @@ impl Namespace {
     /// See [`Self::put`].
     pub async fn put_from(&self, put: &Put<MemorySlice>, call: &Call) -> Result<Vec<PartOutcome>> {
         if put.parts().any(|part| part.data.is_on_device()) {
-            self.put_from_device(put, call).await
+            self.put_from_gpu(put, call).await
         } else if put.parts().all(|part| part.data.is_shared()) {
-            self.store_shared(put, call).await
+            self.put_from_registered(put, call).await
         } else {
-            self.put_from_unshared(put, call).await
+            self.put_from_heap(put, call).await
         }
     }
 
-    fn store_shared<'a>(
+    fn put_from_registered<'a>(
         &'a self,
         put: &'a Put<MemorySlice>,
         call: &'a Call,
     ) -> BoxFuture<'a, Result<Vec<PartOutcome>>> {
-        Box::pin(self.store(put, call))
+        Box::pin(self.put_in_steps(put, call))
     }
 
-    pub(crate) async fn store<D: PutData + Clone + 'static>(
+    /// Stores blocks from host memory. The server may grant only some of them at a time, so each step asks for those that remain.
+    pub(crate) async fn put_in_steps<D: PutData + Clone + 'static>(
         &self,
         put: &Put<D>,
         call: &Call,
@@ -99,7 +100,7 @@ impl Namespace {
         let mut progress = PutProgress::of(put);
         while !progress.is_done() {
             let asked = progress.next_step(put, &shared.hello());
-            let step = self.store_prefix(&mut state, asked).await;
+            let step = self.put_step(&mut state, asked).await;
             progress.record_step(step, &mut state.tries).await?;
         }
         let held = std::mem::take(&mut state.held.1);
@@ -109,8 +110,9 @@ impl Namespace {
         Ok(progress.outcomes)
     }
 
-    /// Stores as many of the blocks in `asked` as the server grants. Returns their number and results.
-    async fn store_prefix<D: PutData + Clone + 'static>(
+    /// Stores as many of the blocks in `asked` as the server grants, by the route `registered` if it can read their memory, and
+    /// otherwise by `socket`. Returns their number and results.
+    async fn put_step<D: PutData + Clone + 'static>(
         &self,
         state: &mut PutCall<'_, D>,
         asked: Range<usize>,
@@ -120,7 +122,7 @@ impl Namespace {
         if let Some(buffers) = buffers.filter(|buffers| !buffers.is_empty()) {
             let borrowed = state.tries.connection("put").await?;
             if borrowed.may_register() {
-                match self.store_from_regions(state, asked.clone(), borrowed, &buffers).await {
+                match self.put_step_from_registered(state, asked.clone(), borrowed, &buffers).await {
                     Err(e) if e.is_region_refused => {}
                     stored => return stored,
                 }
@@ -128,6 +130,6 @@ impl Namespace {
                 borrowed.give_back_unused();
             }
         }
-        state.store_through_socket(asked).await
+        state.put_step_through_socket(asked).await
     }
 }

@@ -20,7 +20,7 @@ use crate::region::gpu_link::GpuLink;
 use crate::region::mapped::open_file;
 use crate::region::pinned_files::{ListedFile, PinnedFiles};
 use crate::region::staging::StagedDevice;
-use crate::transport::{BlockRequest, ClientInner};
+use crate::rpc::{BlockRequest, ClientInner};
 
 /// Time between two reports, whose answers list the files.
 const REPORT_EVERY: Duration = Duration::from_millis(500);

@@ -16,7 +16,7 @@ use crate::convert::Retention;
 use crate::error::{Error, Result};
 use crate::namespace::Namespace;
 use crate::put::{PartOutcome, Put, PutData};
-use crate::transport::{Safety, Tries};
+use crate::rpc::{Safety, Tries};
 
 /// A reservation ends early if this client has stalled, and an upgrade fails if its part is evicted. A put that must keep its blocks
 /// then reserves again, at most this often.

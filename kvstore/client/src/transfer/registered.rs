@@ -27,10 +27,10 @@ use crate::region::cancel_flags::CallCancelFlag;
 use crate::region::loan::BorrowedSlots;
 use crate::region::mapped::{self, MappedPart, PageTable};
 use crate::region::{MemorySlice, Region};
+use crate::rpc::{BlockRequest, Safety, Tries, bounded};
 use crate::transfer::pinning::link;
 use crate::transfer::socket::sink::RegionSink;
-use crate::transfer::socket::striped::fetch_striped;
-use crate::transport::{BlockRequest, Safety, Tries, bounded};
+use crate::transfer::socket::striped::get_through_stripes;
 
 /// After a call ended early, a running copy gets this time to end. After that, its memory is in doubt.
 const COPY_END_WAIT: Duration = Duration::from_millis(10);
@@ -56,7 +56,7 @@ impl MappedPrefix {
 
 impl Namespace {
     /// [`Self::get_into_region`] for memory that can be shared with the server. Parts that it lends to `slots` are not copied.
-    pub(crate) fn get_into_shared<'a>(
+    pub(crate) fn get_into_registered<'a>(
         &'a self,
         items: &'a [GetItem],
         buffers: &'a [MemorySlice],
@@ -75,9 +75,12 @@ impl Namespace {
                     Ok(borrowed) if borrowed.may_register() => {
                         let (items, buffers) = (&rest[..batch], &buffers[..batch]);
                         let slots = slots.as_deref_mut().map(|slots| (slots, got.len()));
-                        match self.get_into_once(borrowed, (items, buffers), slots, lease, &tries, call).await {
+                        match self
+                            .get_batch_into_registered(borrowed, (items, buffers), slots, lease, &tries, call)
+                            .await
+                        {
                             Err(e) if e.is_region_refused => {
-                                self.fetch(items, lease, &tries.rest(call), &mut RegionSink(buffers)).await
+                                self.get_through_socket(items, lease, &tries.rest(call), &mut RegionSink(buffers)).await
                             }
                             answer => answer,
                         }
@@ -85,7 +88,7 @@ impl Namespace {
                     Ok(borrowed) => {
                         // The bytes are sent over the connection, as in any get.
                         borrowed.give_back_unused();
-                        fetch_striped(self, rest, buffers, lease, &tries.rest(call)).await
+                        get_through_stripes(self, rest, buffers, lease, &tries.rest(call)).await
                     }
                     Err(e) => Err(e),
                 };
@@ -119,7 +122,7 @@ impl Namespace {
     }
 
     /// `slots` comes with the index that the first item has there.
-    async fn get_into_once(
+    async fn get_batch_into_registered(
         &self,
         borrowed: PooledConnection<'_>,
         (items, buffers): (&[GetItem], &[MemorySlice]),
@@ -157,7 +160,7 @@ impl Namespace {
     }
 
     /// Stores blocks in a single call, if the server can copy the bytes itself.
-    pub(super) async fn store_from_regions<D: PutData>(
+    pub(super) async fn put_step_from_registered<D: PutData>(
         &self,
         state: &mut PutCall<'_, D>,
         asked: Range<usize>,

@@ -17,7 +17,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::namespace::Namespace;
 use crate::put::{PartOutcome, Put, PutBlock, PutData, ReservedPart};
 use crate::region::MemorySlice;
-use crate::transport::Tries;
+use crate::rpc::Tries;
 use crate::value_layouts::ValueLayouts;
 
 /// Longest wait for giving reservations back after a failed step.

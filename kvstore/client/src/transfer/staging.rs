@@ -105,7 +105,7 @@ impl<'a> StagedCall<'a> {
         slots: Option<&mut BorrowedSlots>,
     ) -> Result<Vec<GetResult>> {
         let call = self.rest();
-        let mut got = chunk.lend(self.namespace.get_into_shared(items, places, self.lease, &call, slots)).await?;
+        let mut got = chunk.lend(self.namespace.get_into_registered(items, places, self.lease, &call, slots)).await?;
         // A late write of the server can only reach the chunk, never the memory of the engine.
         got.iter_mut().for_each(|got| got.in_doubt = false);
         Ok(got)

@@ -10,7 +10,7 @@ use crate::region::staging::{DeviceOrder, StagedDevice};
 use crate::transfer::staging::StagedCall;
 
 /// The common arguments of all steps of a call.
-pub(super) struct DeviceCall<'a> {
+pub(super) struct GpuCall<'a> {
     pub(super) staged: &'a Arc<StagedDevice>,
     pub(super) link: Arc<GpuLink>,
     pub(super) order: &'a DeviceOrder,
@@ -19,7 +19,7 @@ pub(super) struct DeviceCall<'a> {
     pub(super) staging: StagedCall<'a>,
 }
 
-impl DeviceCall<'_> {
+impl GpuCall<'_> {
     pub(crate) fn slot(&self, part: usize) -> Slot {
         self.tier.as_ref().map_or(Slot::None, |tier| tier.slots[part])
     }

@@ -18,7 +18,7 @@ use kvkeep_core::ids::{GroupId, LeaseId, RankId};
 use kvkeep_core::{MissReason, Tier};
 use kvkeep_proto::v1;
 
-use self::call::DeviceCall;
+use self::call::GpuCall;
 use self::save::save_chunk;
 use super::staging::{StagedCall, outcomes_of_chunks, transfer_chunks};
 use crate::call::Call;
@@ -35,7 +35,7 @@ use crate::transfer::pinning::link;
 
 /// A part that a get reads into the memory of a GPU.
 #[derive(Clone, Copy)]
-struct DeviceItem<'a> {
+struct GpuItem<'a> {
     /// Its index in the get.
     index: usize,
     item: &'a GetItem,
@@ -48,7 +48,7 @@ impl Namespace {
     ///
     /// # Errors
     /// `invalid_argument` if the slices are not all on one GPU, or a part is larger than its chunks.
-    pub(crate) fn get_into_device<'a>(
+    pub(crate) fn get_into_gpu<'a>(
         &'a self,
         items: &'a [GetItem],
         buffers: &'a [MemorySlice],
@@ -56,7 +56,7 @@ impl Namespace {
         call: &'a Call,
     ) -> BoxFuture<'a, Result<Vec<GetResult>>> {
         Box::pin(async move {
-            let Some(staged) = device_of(buffers.iter())? else { return Ok(Vec::new()) };
+            let Some(staged) = gpu_of(buffers.iter())? else { return Ok(Vec::new()) };
             staged.note_step();
             let staging = StagedCall::begin(self, call, lease);
             let fenced = FencedAtEnd(call.order.clone().unwrap_or_default());
@@ -69,11 +69,11 @@ impl Namespace {
                 Some((tier, request)) if !tier.is_paused() => self.reserve_current(&tier, request, call).await,
                 _ => None,
             };
-            let state = DeviceCall { staged, link: link(&self.client, staged), order: &fenced.0, tier, staging };
+            let state = GpuCall { staged, link: link(&self.client, staged), order: &fenced.0, tier, staging };
 
-            let item = |(index, (item, buffer))| DeviceItem { index, item, buffer, slot: state.slot(index) };
+            let item = |(index, (item, buffer))| GpuItem { index, item, buffer, slot: state.slot(index) };
             let in_tier =
-                |item: &DeviceItem<'_>| matches!(item.slot, Slot::Stored { bytes, .. } if bytes <= item.buffer.len());
+                |item: &GpuItem<'_>| matches!(item.slot, Slot::Stored { bytes, .. } if bytes <= item.buffer.len());
             let (stored, others): (Vec<_>, Vec<_>) = items.iter().zip(buffers).enumerate().map(item).partition(in_tier);
             let chunks = chunks(others.iter().map(|item| item.buffer.len()), staged)?;
             let loads = transfer_chunks(&chunks, staged.window(), |chunk| self.load_chunk(&state, &others[chunk]));
@@ -112,7 +112,7 @@ impl Namespace {
         tier.reserve(v1::GpuReserveRequest { after_sequence: latest.sequence, ..request }).await
     }
 
-    async fn load_chunk(&self, state: &DeviceCall<'_>, parts: &[DeviceItem<'_>]) -> Result<Vec<GetResult>> {
+    async fn load_chunk(&self, state: &GpuCall<'_>, parts: &[GpuItem<'_>]) -> Result<Vec<GetResult>> {
         let taking = state.staged.take(Direction::Load, &self.client.shared.cancel_flags);
         let misses = |reason| Ok(vec![GetResult::miss(reason); parts.len()]);
         let chunk = match tokio::time::timeout_at(state.staging.until, taking).await {
@@ -171,13 +171,13 @@ impl Namespace {
     ///
     /// # Errors
     /// `invalid_argument` if the slices are not all on one GPU, or a block is larger than its chunks.
-    pub(crate) fn put_from_device<'a>(
+    pub(crate) fn put_from_gpu<'a>(
         &'a self,
         put: &'a Put<MemorySlice>,
         call: &'a Call,
     ) -> BoxFuture<'a, Result<Vec<PartOutcome>>> {
         Box::pin(async move {
-            let Some(staged) = device_of(put.parts().map(|part| &part.data))? else { return Ok(Vec::new()) };
+            let Some(staged) = gpu_of(put.parts().map(|part| &part.data))? else { return Ok(Vec::new()) };
             staged.note_step();
             let staging = StagedCall::begin(self, call, None);
             let fenced = FencedAtEnd(call.order.clone().unwrap_or_default());
@@ -185,7 +185,7 @@ impl Namespace {
             // Until then, its copies would hold memory and delay those of older saves.
             tokio::time::timeout_at(staging.until, fenced.0.due_or_fenced())
                 .await
-                .map_err(|_| Error::late("put_from_device"))?;
+                .map_err(|_| Error::late("put_from_gpu"))?;
             let of_block = |block| {
                 let PutBlock { key, parts, .. }: &PutBlock<MemorySlice> = block;
                 parts.iter().map(|part| tier_part(key, part.group, part.rank, &part.data))
@@ -194,7 +194,7 @@ impl Namespace {
                 Some((tier, request)) => tier.reserve(request).await,
                 None => None,
             };
-            let state = DeviceCall { staged, link: link(&self.client, staged), order: &fenced.0, tier, staging };
+            let state = GpuCall { staged, link: link(&self.client, staged), order: &fenced.0, tier, staging };
             let saves = transfer_chunks(&chunks, staged.window(), |chunk| save_chunk(self, &state, put, chunk));
             let saved = saves.await;
             outcomes_of_chunks(put, chunks, saved)
@@ -207,7 +207,7 @@ fn tier_part(key: &Bytes, group: GroupId, rank: RankId, memory: &MemorySlice) ->
 }
 
 /// Copies parts from the tier `gpu` to the memory of the engine, which is on the same GPU.
-async fn load_from_tier(state: &DeviceCall<'_>, parts: &[DeviceItem<'_>]) -> Vec<GetResult> {
+async fn load_from_tier(state: &GpuCall<'_>, parts: &[GpuItem<'_>]) -> Vec<GetResult> {
     let Some(tier) = &state.tier else { return Vec::new() };
     let copies = parts.iter().map(|part| match part.slot {
         Slot::Stored { address, bytes, .. } => runs(Direction::Load, part.buffer, address, bytes),
@@ -218,7 +218,7 @@ async fn load_from_tier(state: &DeviceCall<'_>, parts: &[DeviceItem<'_>]) -> Vec
     let ended = unsafe {
         state.staged.copy(Direction::Load, Vec::new(), copies, state.order, owner, state.staging.until).await
     };
-    let result = |part: &DeviceItem<'_>| match (part.slot, miss_reason(&ended)) {
+    let result = |part: &GpuItem<'_>| match (part.slot, miss_reason(&ended)) {
         (Slot::Stored { bytes, version, .. }, None) => GetResult::hit(Tier::Gpu, bytes, version),
         (_, reason) => GetResult::miss(reason.unwrap_or(MissReason::Io)),
     };
@@ -238,7 +238,7 @@ fn miss_reason(ended: &kvkeep_core::Result<CopyEnd>) -> Option<MissReason> {
 ///
 /// # Errors
 /// `invalid_argument` if they are not all on the same GPU.
-fn device_of<'a>(slices: impl Iterator<Item = &'a MemorySlice>) -> Result<Option<&'a Arc<StagedDevice>>> {
+fn gpu_of<'a>(slices: impl Iterator<Item = &'a MemorySlice>) -> Result<Option<&'a Arc<StagedDevice>>> {
     let mut devices = slices.flat_map(MemorySlice::regions).map(|region| region.device());
     let Some(first) = devices.next() else { return Ok(None) };
     let mixed = || Error::invalid("all memory of a call must be on the same GPU");

@@ -13,7 +13,7 @@ use kvkeep_core::RequestId;
 use kvkeep_proto::v1;
 use tokio::time::{Instant, timeout_at};
 
-use super::call::DeviceCall;
+use super::call::GpuCall;
 use crate::call::Call;
 use crate::error::{Error, ErrorKind, Result};
 use crate::namespace::Namespace;
@@ -23,16 +23,16 @@ use crate::region::chunks::StagingChunk;
 use crate::region::device::{CopyEnd, Direction};
 use crate::region::loan::BorrowedSlots;
 use crate::region::staging::StagedPart;
+use crate::rpc::{BlockRequest as _, Tries, bounded};
 use crate::transfer::progress::PutProgress;
 use crate::transfer::reserve::{ReleasedAtEnd, is_throttled, read_commit, read_reserve};
-use crate::transport::{BlockRequest as _, Tries, bounded};
 
-const METHOD: &str = "put_from_device";
+const METHOD: &str = "put_from_gpu";
 
 /// Saves blocks that fit into one chunk. Returns one result for each of their parts.
 pub(super) async fn save_chunk(
     namespace: &Namespace,
-    state: &DeviceCall<'_>,
+    state: &GpuCall<'_>,
     put: &Put<MemorySlice>,
     blocks: Range<usize>,
 ) -> Result<Vec<PartOutcome>> {
@@ -54,7 +54,7 @@ pub(super) async fn save_chunk(
 
 struct ChunkSave<'a> {
     namespace: &'a Namespace,
-    state: &'a DeviceCall<'a>,
+    state: &'a GpuCall<'a>,
     put: &'a Put<MemorySlice>,
     call: Call,
     tries: Tries<'a>,
@@ -67,7 +67,7 @@ impl ChunkSave<'_> {
 
     /// The saves of a GPU together can need more reservations than the server allows. A throttled one is repeated while no other runs.
     async fn step_in_turn(&self, asked: Range<usize>) -> Result<(usize, Vec<PartOutcome>)> {
-        let DeviceCall { staged, staging, .. } = self.state;
+        let GpuCall { staged, staging, .. } = self.state;
         let late = |_| Error::late(METHOD);
         let taking = staged.take(Direction::Save, &self.namespace.client.shared.cancel_flags);
         let chunk = Arc::new(timeout_at(staging.until, taking).await.map_err(late)??);
@@ -113,7 +113,7 @@ impl ChunkSave<'_> {
         }
         if !in_chunk.is_empty() {
             self.state.link.lacks_file.notify_one();
-            let put = self.put.staged(asked.start..asked.start + granted, places);
+            let put = self.put.blocks_from(asked.start..asked.start + granted, places);
             chunk.lend(self.store(put, &in_chunk, &mut outcomes)).await?;
         }
         if !outcomes.iter().any(|outcome| matches!(outcome, PartOutcome::Refused(_))) {
@@ -152,7 +152,7 @@ impl ChunkSave<'_> {
     }
 
     async fn copy(&self, memory: (&Arc<StagingChunk>, &Arc<BorrowedSlots>), parts: &[StagedPart<'_>]) -> Result<()> {
-        let DeviceCall { staged, link, order, tier, staging } = self.state;
+        let GpuCall { staged, link, order, tier, staging } = self.state;
         let error = match staged
             .copy_chunk(memory, (Direction::Save, link), parts, order, tier.as_ref(), staging.until)
             .await
@@ -188,7 +188,7 @@ impl ChunkSave<'_> {
         put.blocks.iter_mut().for_each(|block| block.parts.retain(|_| is_needed.next() == Some(true)));
         let call = self.call.clone().within(self.state.staging.until.saturating_duration_since(Instant::now()));
         // The put has made its own attempts.
-        let stored = self.namespace.store(&put, &call).await.map_err(Error::not_retryable)?;
+        let stored = self.namespace.put_in_steps(&put, &call).await.map_err(Error::not_retryable)?;
         parts.iter().zip(stored).for_each(|(part, outcome)| outcomes[part.outcome] = outcome);
         Ok(())
     }

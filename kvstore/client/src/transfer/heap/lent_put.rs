@@ -22,10 +22,10 @@ use crate::put::{PartOutcome, Put, ReservedPart};
 use crate::region::MemorySlice;
 use crate::region::loan::BorrowedSlots;
 use crate::region::pinned_files::{FilesByNonce, PinnedFile};
+use crate::rpc::{BlockRequest as _, Tries, bounded};
 use crate::transfer::pinning::list_files;
 use crate::transfer::progress::PutProgress;
 use crate::transfer::reserve::{ReleasedAtEnd, blocks_of_call, give_back, is_throttled, read_commit, read_reserve};
-use crate::transport::{BlockRequest as _, Tries, bounded};
 
 const METHOD: &str = "put_from";
 /// A step reserves this fraction of what the server grants at once, so that other calls of the engine find room.
@@ -47,7 +47,7 @@ pub(super) async fn put_on_loan(
             Ok(Some((granted, some))) if !progress.must_repeat(&some) => progress.advance(granted, some),
             Ok(_) => break,
             Err(error) => {
-                shared.unshared.note_failure(&error);
+                shared.heap.note_failure(&error);
                 break;
             }
         }
@@ -113,7 +113,7 @@ impl LentPut<'_> {
             bounded(METHOD, self.tries.left(METHOD)?, list_files(client)).await.map(|listed| listed.writable)
         };
         client.shared.hello().has("loans_in_any_file")
-            && matches!(client.shared.unshared.may_write.get_or_try_init(ask).await, Ok(true))
+            && matches!(client.shared.heap.may_write.get_or_try_init(ask).await, Ok(true))
     }
 
     /// Stores as many of the blocks from `first` on as the server grants. `None`: it has not lent their slots.
@@ -139,7 +139,7 @@ impl LentPut<'_> {
         if !reserved.is_empty() {
             let sizes = slots.copies.iter().map(|copy| copy.from.len()).collect();
             let filled = Arc::clone(&slots);
-            shared.unshared.copiers.run(sizes, move |part, range| filled.copies[part].copy(range)).await;
+            shared.heap.copiers.run(sizes, move |part, range| filled.copies[part].copy(range)).await;
             read_commit(&reserved, self.commit(&reserved, &slots).await?, &mut outcomes)?;
         }
         self.uncommitted.clear();

@@ -37,10 +37,10 @@ use crate::put::{PartOutcome, Put, PutBlock};
 use crate::region::MemorySlice;
 use crate::region::chunks::{ChunkPool, StagingChunk, divide};
 use crate::region::device::Direction;
+use crate::region::heap::HeapRoute;
 use crate::region::mapped::{MappedBytes, PageTable};
-use crate::region::unshared::UnsharedMemory;
-use crate::transfer::socket::striped::fetch_striped;
-use crate::transport::{BlockRequest as _, bounded};
+use crate::rpc::{BlockRequest as _, bounded};
+use crate::transfer::socket::striped::get_through_stripes;
 
 /// A smaller get is as fast through the socket.
 const MIN_LOCATED_BYTES: u64 = 128 << 10;
@@ -91,12 +91,12 @@ impl LocatedPart {
 /// One get or put.
 struct HeapCall<'a> {
     staging: StagedCall<'a>,
-    memory: &'a UnsharedMemory,
+    route: &'a HeapRoute,
 }
 
 impl Namespace {
     /// [`Self::get_into_region`] for memory that cannot be shared.
-    pub(crate) fn get_into_unshared<'a>(
+    pub(crate) fn get_into_heap<'a>(
         &'a self,
         items: &'a [GetItem],
         buffers: &'a [MemorySlice],
@@ -107,7 +107,7 @@ impl Namespace {
     }
 
     /// [`Self::put_from`] for memory that cannot be shared.
-    pub(crate) fn put_from_unshared<'a>(
+    pub(crate) fn put_from_heap<'a>(
         &'a self,
         put: &'a Put<MemorySlice>,
         call: &'a Call,
@@ -118,7 +118,7 @@ impl Namespace {
 
 impl<'a> HeapCall<'a> {
     fn begin(namespace: &'a Namespace, call: &'a Call, lease: Option<LeaseId>) -> Self {
-        Self { staging: StagedCall::begin(namespace, call, lease), memory: &namespace.client.shared.unshared }
+        Self { staging: StagedCall::begin(namespace, call, lease), route: &namespace.client.shared.heap }
     }
 
     async fn get(&self, items: &[GetItem], buffers: &[MemorySlice]) -> Result<Vec<GetResult>> {
@@ -161,7 +161,7 @@ impl<'a> HeapCall<'a> {
     }
 
     async fn through_socket(&self, items: &[GetItem], buffers: &[MemorySlice]) -> Result<Vec<GetResult>> {
-        fetch_striped(self.staging.namespace, items, buffers, self.staging.lease, &self.staging.rest()).await
+        get_through_stripes(self.staging.namespace, items, buffers, self.staging.lease, &self.staging.rest()).await
     }
 
     fn may_locate(&self, buffers: &[MemorySlice]) -> bool {
@@ -172,7 +172,7 @@ impl<'a> HeapCall<'a> {
 
     fn may_map(&self) -> bool {
         self.staging.namespace.client.shared.route.read().as_ref().is_some_and(|route| route.mapped)
-            && !self.memory.cannot_map.load(Ordering::Relaxed)
+            && !self.route.cannot_map.load(Ordering::Relaxed)
     }
 
     /// Asks where the first items are in the arena, and maps their files.
@@ -189,7 +189,7 @@ impl<'a> HeapCall<'a> {
             lease_id: convert::lease_to_proto(self.staging.lease),
             ..Default::default()
         };
-        let copy_bytes_per_s = self.memory.bytes_per_s.load(Ordering::Relaxed);
+        let copy_bytes_per_s = self.route.bytes_per_s.load(Ordering::Relaxed);
         let asking = async {
             let request = v1::LocateRequest { get: Some(get), copy_bytes_per_s }.pack();
             let table =
@@ -199,7 +199,7 @@ impl<'a> HeapCall<'a> {
         };
         let answer = bounded(METHOD, left, asking).await;
         let (parts, sums) =
-            shared.block_answered(borrowed, answer).inspect_err(|error| self.memory.note_failure(error))?;
+            shared.block_answered(borrowed, answer).inspect_err(|error| self.route.note_failure(error))?;
         let mut sums = &sums[..];
         let located = parts.into_iter().zip(&buffers[..items.len()]).enumerate().map(|(n, (part, to))| {
             let from = part.block.filter(|_| part.item == n)?;
@@ -215,9 +215,9 @@ impl<'a> HeapCall<'a> {
         let began = Instant::now();
         let parts = Arc::new(parts);
         let copied = Arc::clone(&parts);
-        self.memory.copiers.run(sizes, move |part, range| copied[part].copy(range)).await;
+        self.route.copiers.run(sizes, move |part, range| copied[part].copy(range)).await;
         if bytes > 0 {
-            self.memory.bytes_per_s.store((bytes as f64 / began.elapsed().as_secs_f64()) as u64, Ordering::Relaxed);
+            self.route.bytes_per_s.store((bytes as f64 / began.elapsed().as_secs_f64()) as u64, Ordering::Relaxed);
         }
         parts.iter().map(LocatedPart::result).collect()
     }
@@ -229,7 +229,7 @@ impl<'a> HeapCall<'a> {
         if !has_regions || sizes.iter().sum::<u64>() < MIN_STAGED_BYTES || 2 * chunk_bytes > MAX_POOL_BYTES {
             return None;
         }
-        let mut pools = self.memory.pools.lock().await;
+        let mut pools = self.route.pools.lock().await;
         let pool = match pools.range(chunk_bytes..).next() {
             Some((_, pool)) => pool.clone(),
             None => {
@@ -267,7 +267,7 @@ impl<'a> HeapCall<'a> {
             let (memory, offset) = places[part].start();
             to[part].fill(range.start, range.end - range.start, (memory, offset + range.start as usize), None);
         };
-        self.memory.copiers.run(got.iter().map(|got| got.len as u64).collect(), copy).await;
+        self.route.copiers.run(got.iter().map(|got| got.len as u64).collect(), copy).await;
         Ok(got)
     }
 
@@ -276,7 +276,7 @@ impl<'a> HeapCall<'a> {
         if put.durability == Some(Durability::Durable)
             || put.blocks.iter().map(PutBlock::byte_count).sum::<u64>() < MIN_STAGED_BYTES
         {
-            return self.staging.namespace.store(put, self.staging.call).await;
+            return self.staging.namespace.put_in_steps(put, self.staging.call).await;
         }
         let mut progress = PutProgress::of(put);
         if self.may_map() {
@@ -287,7 +287,7 @@ impl<'a> HeapCall<'a> {
         }
         if !progress.is_done() {
             let memory = put.parts().skip(progress.outcomes.len()).map(|part| part.data.clone()).collect();
-            let rest = put.staged(progress.left.clone(), memory);
+            let rest = put.blocks_from(progress.left.clone(), memory);
             match self.put_through_chunks(&rest).await {
                 Ok(some) => progress.advance(rest.blocks.len(), some),
                 Err(error) => progress.refuse_rest(error),
@@ -301,7 +301,7 @@ impl<'a> HeapCall<'a> {
         let is_staged = !self.staging.namespace.client.shared.reserve_first.load(Ordering::Relaxed);
         let sizes = put.blocks.iter().filter(|_| is_staged).map(PutBlock::byte_count);
         let Some((pool, chunks)) = self.chunks_for(sizes.collect()).await else {
-            return self.staging.namespace.store(put, &self.staging.rest()).await;
+            return self.staging.namespace.put_in_steps(put, &self.staging.rest()).await;
         };
         StagedPut::new(self, pool, put).store(chunks).await
     }

@@ -70,23 +70,23 @@ impl<'a> StagedPut<'a> {
         let parts = self.put.blocks[blocks.clone()].iter().flat_map(|block| &block.parts);
         let from = Vec::from_iter(parts.map(|part| part.data.clone()));
         let Some(chunk) = self.heap.take(&self.pool, Direction::Save).await else {
-            return Ok(FilledChunk { put: self.put.staged(blocks, from), chunk: None });
+            return Ok(FilledChunk { put: self.put.blocks_from(blocks, from), chunk: None });
         };
         let sizes = Vec::from_iter(from.iter().map(MemorySlice::len));
         let places = chunk.slices(sizes.iter().copied());
-        let put = self.put.staged(blocks, places.clone());
+        let put = self.put.blocks_from(blocks, places.clone());
         let copy = move |part: usize, range: Range<u64>| {
             let (memory, offset) = places[part].start();
             from[part].drain(range.start, range.end - range.start, (memory, offset + range.start as usize), None);
         };
-        self.heap.memory.copiers.run(sizes, copy).await;
+        self.heap.route.copiers.run(sizes, copy).await;
         Ok(FilledChunk { put, chunk: Some(chunk) })
     }
 
     async fn store_chunk(&self, filled: FilledChunk) -> Result<Vec<PartOutcome>> {
         self.check_failure()?;
         let call = self.heap.staging.rest();
-        let storing = self.heap.staging.namespace.store(&filled.put, &call);
+        let storing = self.heap.staging.namespace.put_in_steps(&filled.put, &call);
         let stored = match &filled.chunk {
             Some(chunk) => chunk.lend(storing).await,
             None => storing.await,

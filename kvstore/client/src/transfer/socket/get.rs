@@ -19,7 +19,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::get::item::{GetItem, GetResult};
 use crate::namespace::Namespace;
 use crate::region::MemorySlice;
-use crate::transport::{Safety, Tries, bounded};
+use crate::rpc::{Safety, Tries, bounded};
 
 /// Requested size of a chunk, in bytes.
 const CHUNK_BYTES: usize = 1 << 20;
@@ -27,7 +27,7 @@ const CHUNK_BYTES: usize = 1 << 20;
 const METHOD: &str = "get";
 
 impl Namespace {
-    pub(crate) fn fetch<'a>(
+    pub(crate) fn get_through_socket<'a>(
         &'a self,
         items: &'a [GetItem],
         lease: Option<LeaseId>,
@@ -36,12 +36,12 @@ impl Namespace {
     ) -> BoxFuture<'a, Result<Vec<GetResult>>> {
         Box::pin(async move {
             let mut tries = self.client.shared.begin(call);
-            let (mut parts, damaged) = self.fetch_parts(&mut tries, items, lease, call, sink, true).await?;
+            let (mut parts, damaged) = self.get_parts(&mut tries, items, lease, call, sink, true).await?;
             for item in damaged {
                 // The server has not verified this part. Now it does: it removes a damaged copy, and reads another one if it has one.
                 let mut sink = OneItem { sink, item };
                 if let Ok((part, _)) =
-                    self.fetch_parts(&mut tries, &items[item..=item], lease, call, &mut sink, false).await
+                    self.get_parts(&mut tries, &items[item..=item], lease, call, &mut sink, false).await
                 {
                     parts.splice(item..=item, part);
                 }
@@ -51,7 +51,7 @@ impl Namespace {
     }
 
     /// Returns one result per item, and the items that arrived damaged.
-    async fn fetch_parts(
+    async fn get_parts(
         &self,
         tries: &mut Tries<'_>,
         items: &[GetItem],
@@ -66,7 +66,7 @@ impl Namespace {
         let mut assembly = Assembly::new(items, bounds);
         let mut missing_reason = MissReason::Io;
         while !assembly.is_complete() {
-            let fetched = self.fetch_batch(tries, &mut assembly, lease, call, sink, client_verifies).await;
+            let fetched = self.get_batch(tries, &mut assembly, lease, call, sink, client_verifies).await;
             let Err(e) = fetched else { continue };
             assembly.interrupt(sink);
             if e.kind() == ErrorKind::Protocol {
@@ -97,7 +97,7 @@ impl Namespace {
     }
 
     /// Requests the next items, up to the limit of one call, and reads the answer.
-    async fn fetch_batch(
+    async fn get_batch(
         &self,
         tries: &Tries<'_>,
         assembly: &mut Assembly<'_>,

@@ -14,19 +14,19 @@ use super::write::{PartWriter, frame};
 use crate::block_protocol::conn::Conn;
 use crate::error::{Error, Result};
 use crate::put::{PartOutcome, PutBlock, PutData, ReservedPart};
+use crate::rpc::{BlockRequest as _, bounded};
 use crate::transfer::progress::PutCall;
 use crate::transfer::reserve::{give_back, read_commit, read_reserve};
-use crate::transport::{BlockRequest as _, bounded};
 
 impl<D: PutData + Clone + 'static> PutCall<'_, D> {
     /// Sends as many of the blocks in `asked` as the server grants. Returns their number and results.
-    pub(in crate::transfer) async fn store_through_socket(
+    pub(in crate::transfer) async fn put_step_through_socket(
         &mut self,
         asked: Range<usize>,
     ) -> Result<(usize, Vec<PartOutcome>)> {
         let shared = &self.namespace.client.shared;
         let blocks = &self.put.blocks[asked.clone()];
-        if let Some(stored) = self.store_whole(asked.clone()).await? {
+        if let Some(stored) = self.put_in_one_frame(asked.clone()).await? {
             return Ok(stored);
         }
         let reserve = |ctx| self.namespace.reserve_request(self.put, &asked, ctx);
@@ -63,7 +63,7 @@ impl<D: PutData + Clone + 'static> PutCall<'_, D> {
 
     /// Stores blocks in a single call, with their bytes in its frame. `None`: they do not fit into a frame, or the server has stored
     /// nothing, for example because it had no free memory.
-    async fn store_whole(&mut self, asked: Range<usize>) -> Result<Option<(usize, Vec<PartOutcome>)>> {
+    async fn put_in_one_frame(&mut self, asked: Range<usize>) -> Result<Option<(usize, Vec<PartOutcome>)>> {
         const METHOD: &str = "put";
         let shared = &self.namespace.client.shared;
         let blocks = &self.put.blocks[asked.clone()];

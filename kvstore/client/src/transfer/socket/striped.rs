@@ -14,7 +14,7 @@ use crate::namespace::Namespace;
 use crate::region::MemorySlice;
 use crate::stripes::Stripes;
 
-pub(crate) async fn fetch_striped(
+pub(crate) async fn get_through_stripes(
     namespace: &Namespace,
     items: &[GetItem],
     buffers: &[MemorySlice],
@@ -23,13 +23,15 @@ pub(crate) async fn fetch_striped(
 ) -> Result<Vec<GetResult>> {
     let shared = &namespace.client.shared;
     let Some(stripes) = Stripes::of(shared, buffers.iter().map(MemorySlice::len)) else {
-        return namespace.fetch(items, lease, call, &mut RegionSink(buffers)).await;
+        return namespace.get_through_socket(items, lease, call, &mut RegionSink(buffers)).await;
     };
     let until = Instant::now() + shared.within(call);
     let fetch = |range: Range<usize>| {
         let call = call.clone().within(until.saturating_duration_since(Instant::now()));
-        async move { namespace.fetch(&items[range.clone()], lease, &call, &mut RegionSink(&buffers[range])).await }
-            .boxed()
+        async move {
+            namespace.get_through_socket(&items[range.clone()], lease, &call, &mut RegionSink(&buffers[range])).await
+        }
+        .boxed()
     };
     let mut got = Vec::with_capacity(items.len());
     for (result, range) in stripes.run(until, &fetch).await.into_iter().zip(&stripes.ranges) {

@@ -19,8 +19,8 @@ use crate::call::Call;
 use crate::error::{Error, Result};
 use crate::namespace::Namespace;
 use crate::put::{PutData, ReservedPart};
+use crate::rpc::{BlockRequest as _, Tries, bounded};
 use crate::stripes::Stripes;
-use crate::transport::{BlockRequest as _, Tries, bounded};
 
 /// Size of a chunk, in bytes.
 const CHUNK_BYTES: usize = 1 << 20;

@@ -1,4 +1,4 @@
-//! Moves the pieces of all gets and puts of an engine in the order of the [`TransferSchedule`], within their time limits.
+//! Moves the pieces of all gets and puts of an engine in the order of the [`PieceSchedule`], within their time limits.
 //!
 //! ```text
 //! wait for the engine's step ──> wait for a turn ──> piece ──> ... ──> end
@@ -18,7 +18,7 @@ use kvkeep_core::MissReason;
 use tokio::sync::Notify;
 
 use super::fallback::Miss;
-use super::schedule::{Pieces, TransferSchedule};
+use super::schedule::{PieceSchedule, Pieces};
 use crate::process::lock;
 use crate::region::device::Direction;
 use crate::region::staging::DeviceOrder;
@@ -41,14 +41,14 @@ impl TimeLimit {
 }
 
 /// The transfers of one engine.
-pub(super) struct TransferScheduler {
+pub(super) struct PieceScheduler {
     state: Mutex<SchedulerState>,
     /// Steps run in order, so only the oldest transfer of each direction asks the GPU.
     asking: [tokio::sync::Mutex<()>; 2],
 }
 
 struct SchedulerState {
-    schedule: TransferSchedule,
+    schedule: PieceSchedule,
     turns: HashMap<u64, Arc<Notify>>,
     last_id: u64,
     /// When a piece of each direction was last answered.
@@ -57,7 +57,7 @@ struct SchedulerState {
 
 /// A transfer's place in the schedule, until it is dropped.
 struct SchedulePlace<'a> {
-    scheduler: &'a TransferScheduler,
+    scheduler: &'a PieceScheduler,
     direction: Direction,
     id: u64,
 }
@@ -71,8 +71,8 @@ impl Drop for SchedulePlace<'_> {
     }
 }
 
-impl TransferScheduler {
-    pub(super) fn new(schedule: TransferSchedule) -> Self {
+impl PieceScheduler {
+    pub(super) fn new(schedule: PieceSchedule) -> Self {
         let state = SchedulerState { schedule, turns: HashMap::new(), last_id: 0, progress: [Instant::now(); 2] };
         Self { state: Mutex::new(state), asking: Default::default() }
     }

@@ -44,7 +44,7 @@ const MAX_REGIONS: usize = 256;
 /// Work for the I/O thread. It must not block. Most jobs spawn a task.
 pub(super) type Job = Box<dyn FnOnce(&Arc<Io>) + Send>;
 
-pub(super) struct Lifecycle {
+pub(super) struct ProcessState {
     /// Number of forks between the process that opened the engine and this one, modulo 65,536.
     pub(super) generation: u16,
     pub(super) io: Arc<Io>,
@@ -72,7 +72,7 @@ struct Releases {
     sending: bool,
 }
 
-impl Lifecycle {
+impl ProcessState {
     /// Creates everything except the thread. `before` is the state of the parent process in a forked child.
     ///
     /// # Errors
@@ -252,7 +252,7 @@ fn run(runtime: Runtime, mut jobs: UnboundedReceiver<Option<Job>>, io: Arc<Io>) 
     runtime.shutdown_timeout(MAX_RUNTIME_STOP);
 }
 
-impl Drop for Lifecycle {
+impl Drop for ProcessState {
     fn drop(&mut self) {
         match std::mem::replace(&mut *lock(&self.thread), Thread::Gone) {
             // Does not wait, because this may be a thread of another runtime.

@@ -15,7 +15,7 @@ const STALL: Duration = Duration::from_millis(300);
 const WIDTH: usize = 4;
 
 struct TimedLink {
-    scheduler: TransferScheduler,
+    scheduler: PieceScheduler,
     wires: [tokio::sync::Mutex<()>; 2],
     /// The transfer and the item of each piece that has arrived.
     arrived: Mutex<Vec<(usize, usize)>>,
@@ -32,7 +32,7 @@ impl TimedLink {
     fn new(connections: usize) -> Self {
         let simulation = Simulation::without_server();
         Self {
-            scheduler: TransferScheduler::new(TransferSchedule::new(connections, WIDTH)),
+            scheduler: PieceScheduler::new(PieceSchedule::new(connections, WIDTH)),
             wires: Default::default(),
             arrived: Mutex::default(),
             stalls_after: usize::MAX,

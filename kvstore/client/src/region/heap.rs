@@ -1,4 +1,5 @@
-//! The SDK itself copies memory that the server cannot access. All such calls of a client share these threads and staging chunks.
+//! The SDK itself copies memory that the server cannot access, such as the heap. All calls of a client on the route `heap` share these
+//! threads and staging chunks.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,7 +11,7 @@ use crate::error::{Error, ErrorKind};
 
 /// What a client needs for memory that the server cannot access.
 #[derive(Default)]
-pub(crate) struct UnsharedMemory {
+pub(crate) struct HeapRoute {
     pub(crate) copiers: Copiers,
     /// The chunks of each size, which is a power of two. `None`: they could not be allocated.
     pub(crate) pools: tokio::sync::Mutex<BTreeMap<u64, Option<Arc<ChunkPool>>>>,
@@ -22,7 +23,7 @@ pub(crate) struct UnsharedMemory {
     pub(crate) may_write: tokio::sync::OnceCell<bool>,
 }
 
-impl UnsharedMemory {
+impl HeapRoute {
     /// Learns from a failed call that would have mapped files.
     pub(crate) fn note_failure(&self, error: &Error) {
         self.cannot_map.fetch_or(error.kind() == ErrorKind::Refused(kvkeep_core::ErrorKind::Denied), Ordering::Relaxed);

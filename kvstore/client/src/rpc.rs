@@ -25,8 +25,8 @@ use crate::config::{ClientConfig, OnUnreachable, Route};
 use crate::connection::{Greeting, GrpcChannel, GrpcConnection, server_epoch};
 use crate::error::{Error, ErrorKind, Result};
 use crate::region::cancel_flags::CancelFlags;
+use crate::region::heap::HeapRoute;
 use crate::region::mapped::Files;
-use crate::region::unshared::UnsharedMemory;
 use crate::servers::{ServerChoice, Servers, left_server};
 
 pub(crate) use blocks::{BlockRequest, bounded};
@@ -83,7 +83,7 @@ pub(crate) struct ClientInner {
     route_lookup: tokio::sync::Mutex<()>,
     pub(crate) cancel_flags: Arc<CancelFlags>,
     pub(crate) files: Arc<Files>,
-    pub(crate) unshared: UnsharedMemory,
+    pub(crate) heap: HeapRoute,
     next: AtomicUsize,
     /// The server had parts of the last put already, or no memory for them. The next put then asks before it sends bytes.
     pub(crate) reserve_first: AtomicBool,
@@ -127,7 +127,7 @@ impl ClientInner {
             route_lookup: tokio::sync::Mutex::new(()),
             cancel_flags: Arc::default(),
             files: Arc::default(),
-            unshared: UnsharedMemory::default(),
+            heap: HeapRoute::default(),
             bucket: Bucket::new(config.retry),
             config,
             next: AtomicUsize::new(0),

@@ -13,9 +13,9 @@ use kvkeep_core::ids::LeaseId;
 use super::MAX_WAIT;
 use super::fallback::Miss;
 use super::io::{GRACE, Io};
+use super::piece_scheduler::{MovePiece, TimeLimit};
 use super::queue::PendingCall;
 use super::schedule::Pieces;
-use super::transfers::{MovePiece, TimeLimit};
 use crate::call::Call;
 use crate::error::{Error, Result};
 use crate::get::item::{GetItem, GetResult};
@@ -40,7 +40,7 @@ enum ItemState {
     Answered(GetResult),
 }
 
-pub(super) struct TransferCall<'a> {
+pub(super) struct CallInPieces<'a> {
     io: &'a Io,
     pending: &'a PendingCall,
     /// The options of each piece.
@@ -51,7 +51,7 @@ pub(super) struct TransferCall<'a> {
     invalid: OnceLock<Error>,
 }
 
-impl<'a> TransferCall<'a> {
+impl<'a> CallInPieces<'a> {
     pub(super) fn new(io: &'a Io, call: &Call, until: Instant, is_sliding: bool, pending: &'a PendingCall) -> Self {
         let order = FencedAtEnd(call.order.clone().unwrap_or_default());
         let stall = is_sliding.then(|| io.config.deadline_of(call));
@@ -106,7 +106,7 @@ impl<'a> TransferCall<'a> {
         let save = move |range: Range<usize>, until| {
             async move {
                 let parts = put.blocks[range.clone()].iter().flat_map(|block| &block.parts);
-                let piece = put.staged(range.clone(), parts.map(|part| part.data.clone()).collect());
+                let piece = put.blocks_from(range.clone(), parts.map(|part| part.data.clone()).collect());
                 let store = async |ns: Namespace, call: Call| {
                     self.pending.named_memory.store(true, Ordering::Release);
                     ns.put_from(&piece, &call).await
@@ -146,8 +146,8 @@ impl<'a> TransferCall<'a> {
     /// the miss for the parts that have no result.
     async fn run(&self, direction: Direction, pieces: Pieces, move_piece: &MovePiece<'_>) -> Miss {
         let moving = async {
-            self.io.transfers.wait_until_due(direction, &self.order.0).await;
-            self.io.transfers.run(direction, pieces, self.limit, move_piece).await
+            self.io.scheduler.wait_until_due(direction, &self.order.0).await;
+            self.io.scheduler.run(direction, pieces, self.limit, move_piece).await
         };
         let miss = tokio::select! {
             biased;

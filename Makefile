@@ -147,8 +147,9 @@ doc: ## Build the Rust documentation. A warning is an error
 	@RUSTDOCFLAGS='-D warnings' $(WITH) $(CARGO) doc --workspace --no-deps $(LOCK)
 
 .PHONY: reference
-reference: ## Write docs/reference/configuration.md, docs/kvkeep.toml and docs/reference/metrics.md from the code
+reference: ## Write the references of settings, metrics, commands, Python and gRPC, and docs/kvkeep.toml, from the code
 	@KVKEEP_WRITE_DOCS=1 $(WITH) cargo test -p kvkeep-node --lib $(LOCK) -- reference
+	@ops/dev/run --script ops/site/reference_pages.py
 
 .PHONY: unit
 unit: unit-tcp doctests ## Run the Rust tests (`ops/dev/rust` runs some of them)
@@ -174,7 +175,7 @@ compatibility: ## Check that programs written against the releases keep working 
 test-gateway: ## Test the gateway with OpenAI's client and llama.cpp (installs both, and a small model)
 	@ops/dev/run tests/gateway
 
-# Folder with the programs and the module for the wheel or the site. Not set: those of `make build` or `make debug`
+# Folder with the programs and the module for the wheel. Not set: those of `make build`
 PROGRAMS ?=
 # Architecture of `make dist`: x86_64 or aarch64.
 ARCH := $(shell uname -m)
@@ -195,7 +196,7 @@ dist-check: dist debug ## Install the packages of `make dist`, and from git with
 .PHONY: docs
 docs: ## Build the manual as a site with search in target/site/html. A broken link is an error
 	@ops/deps/venv target/site-venv ops/site/requirements.txt
-	@$(if $(PROGRAMS),KVKEEP_PROGRAMS="$(PROGRAMS)" KVKEEP_NATIVE="$(PROGRAMS)/lib_native.so") ops/dev/run --script ops/site/build_site.py
+	@python3 -B ops/site/build_site.py
 	@printf 'kvkeep: to read the site, run: python3 -m http.server 8200 --bind 127.0.0.1 --directory target/site/html\n' >&2
 
 .PHONY: docs-check

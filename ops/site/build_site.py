@@ -1,7 +1,7 @@
 """Builds the manual as a site in target/site/html, and fails on a broken link. `make docs` runs it.
 
 The pages are written for reading in the repository, where they link to files outside docs/. A site cannot do that, so
-Zensical gets a copy of everything that the index leads to, with adjusted links and the generated references.
+Zensical gets a copy of everything that the index leads to, with adjusted links.
 """
 
 import json
@@ -12,9 +12,6 @@ import subprocess
 import sys
 import textwrap
 from pathlib import Path
-
-import command_reference
-import grpc_reference
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
@@ -94,14 +91,6 @@ def main() -> int:
     folder = SiteFolder(ROOT, work / "pages")
     index = folder.add(ROOT / "docs/README.md")
     shutil.copy(HERE / "site.css", index.parent)
-    references = {
-        "commands": command_reference.markdown(Path(os.environ["KVKEEP_PROGRAMS"])),
-        "grpc-api": grpc_reference.markdown(ROOT / "proto"),
-        "python-api": (HERE / "python-api.txt").read_text(),
-    }
-    for name, text in references.items():
-        with (index.parent / f"reference/{name}.md").open("a", encoding="utf-8") as page:
-            page.write(f"\n{text}\n")
 
     tabs: list[object] = [{"Home": index.name}]
     for section, pages in navigation(index.read_text(encoding="utf-8")).items():

@@ -54,11 +54,11 @@ class ProtoFile:
         yield self._paragraphs((self._file.SYNTAX_FIELD_NUMBER,))
         for service, location in _children(self._file, "service"):
             yield f"\n### Service {service.name}\n\n{self._paragraphs(location)}"
-            yield "| method | request and reply | description |\n|---|---|---|"
+            yield "| method | request | reply | description |\n|---|---|---|---|"
             for method, at in _children(service, "method", location):
                 request = _link(method.input_type, method.client_streaming)
                 reply = _link(method.output_type, method.server_streaming)
-                yield self._row(at, f"`{method.name}`", f"{request}<br>{reply}")
+                yield self._row(at, f"`{method.name}`", request, reply)
         for message, location in _children(self._file, "message_type"):
             yield from self._message(message.name, message, location)
         for enum, location in _children(self._file, "enum_type"):
@@ -98,4 +98,5 @@ def markdown(folder: Path) -> str:
         flags = ["--proto_path=.", "--include_source_info", f"--descriptor_set_out={output.name}"]
         subprocess.run([sys.executable, "-m", "grpc_tools.protoc", *flags, *FILES], cwd=folder, check=True)
         files = {file.name: file for file in FileDescriptorSet.FromString(output.read()).file}
-    return "\n".join(line for name in FILES for line in ProtoFile(files[name]).lines())
+    text = "\n".join(line for name in FILES for line in ProtoFile(files[name]).lines())
+    return re.sub(r"\n{3,}", "\n\n", text)

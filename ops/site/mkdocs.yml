@@ -25,21 +25,3 @@ markdown_extensions:
 
 plugins:
   - search
-  - mkdocstrings:
-      handlers:
-        python:
-          paths: [../../python]
-          options:
-            allow_inspection: false
-            docstring_style: null
-            filters: ["!^_[^_]", "!^__(all|repr)__$"]
-            heading_level: 3
-            line_length: 90
-            members_order: source
-            separate_signature: true
-            show_if_no_docstring: true
-            show_root_full_path: false
-            show_root_toc_entry: false
-            show_signature_annotations: true
-            show_source: false
-            signature_crossrefs: true

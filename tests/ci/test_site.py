@@ -1,4 +1,4 @@
-"""What `make docs` gives to the site's generator. The slow suite `site` runs the generator itself."""
+"""The generated references, and what `make docs` gives to the site's generator. The slow suite `site` runs that itself."""
 
 import json
 import os
@@ -8,7 +8,10 @@ from pathlib import Path
 
 import command_reference
 import grpc_reference
+import kvkeep
 import pytest
+import python_reference
+import reference_pages
 from build_site import SiteFolder, for_python_markdown, navigation
 from testbed import ROOT
 
@@ -73,5 +76,22 @@ def test_every_grpc_method_is_described_with_its_streams_and_types():
     sources = "".join(file.read_text() for file in ROOT.glob("proto/kvkeep/v1/*.proto"))
     methods = re.findall(r"rpc (\w+)\((.*?)\) returns \((.*?)\)", sources)
     assert methods
-    assert sorted(re.findall(r"\| `(\w+)` \| (.*?)<br>(.*?) \|", plain)) == sorted(methods)
+    assert sorted(re.findall(r"\| `([A-Z]\w+)` \| ((?:stream )?[A-Z]\w+) \| (.*?) \|", plain)) == sorted(methods)
     assert "| `counters` | 8 | map from string to uint64 | names as in /metrics |" in plain
+
+
+def test_every_public_name_of_the_python_sdk_is_described():
+    text = python_reference.markdown(ROOT / "python/kvkeep")
+    names = [name for name in kvkeep._native.__all__ if not name.startswith("_")]
+    assert names
+    assert [name for name in names if not re.search(rf"^(### {name}$|- `{name}: )", text, re.MULTILINE)] == []
+    assert "```python\nRegion(bytes: int | str)\n```" in text
+    assert "#### Gpu.note_step\n\n```python\nnote_step() -> None\n```" in text
+    assert "- `address: int`: The address of the region in this process." in text
+    assert "_after_fork" not in text
+
+
+@pytest.mark.parametrize("page", reference_pages.SOURCES)
+def test_a_generated_reference_matches_the_code(page):
+    is_current = reference_pages.path_of(page).read_text(encoding="utf-8") == reference_pages.current_text(page)
+    assert is_current, f"docs/reference/{page} does not match the code: run `make reference` and commit the page"

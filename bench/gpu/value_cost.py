@@ -11,14 +11,28 @@ import mmap
 import os
 import statistics
 import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import kvkeep
-from copy_cost import WARM_ROUNDS, measured
 from testbed import Kvkeepd, program, sizes
 
 PROMPT_BYTES = 256 << 20
 """More than the caches of one core hold."""
+WARM_ROUNDS = 2
+"""The arena grows and is pinned during these."""
+
+
+@contextmanager
+def measured(server: Kvkeepd, costs: list[float], size: int) -> Iterator[None]:
+    """Appends the CPU seconds of this process and the server for each GB."""
+    clock = ctypes.c_int()
+    assert ctypes.CDLL(None).clock_getcpuclockid(server.process.pid, ctypes.byref(clock)) == 0
+    began = time.process_time() + time.clock_gettime(clock.value)
+    yield
+    costs.append((time.process_time() + time.clock_gettime(clock.value) - began) / size * 1e9)
 
 
 def compare(server: Kvkeepd, path: str, parts: list[Any], part_bytes: int, rounds: int) -> None:

@@ -1,6 +1,6 @@
 //! `drives`: gets from a node with several drives, compared with a node that has only the first of them.
 //!
-//! The gets are those of [`device`](crate::device). `bench/drives` runs this on loop devices that are throttled to the same rate.
+//! The gets are those of [`device`](crate::device).
 //!
 //! Upper bound of the ratio: the number of drives.
 

@@ -65,9 +65,8 @@ impl BlockStore {
         IndexChecker { storage: &self.storage, claims: &self.claims }.run().await
     }
 
-    /// Locks the directory for `examples/directory_lock`, which fills and times it. `clippy.toml` forbids all other callers.
+    /// Locks the directory for a test that cannot await. `clippy.toml` forbids all other callers.
     #[doc(hidden)]
-    #[track_caller]
     pub fn directory(&self) -> DirectoryGuard<'_> {
         self.storage.directory.lock()
     }

@@ -48,7 +48,6 @@ impl Storage {
     }
 
     /// The location of a part.
-    #[track_caller]
     pub(super) fn locate(&self, id: &PartId) -> Option<Located> {
         self.directory.read().locate(&id.digest, id.group, id.rank)
     }

@@ -17,7 +17,7 @@
 //!
 //! Read the modules in this order. No module imports one that comes before it in this list.
 //!
-//! 1. [`engine`]: the synchronous API for inference engines. [`identity`]: which of them share blocks.
+//! 1. [`engine`]: the synchronous API for inference engines. [`identity`]: which of them share blocks. [`keys`]: the recommended keys.
 //! 2. [`client`]: the async API. [`namespace`], [`lookup`], [`get`] and [`put`] have the calls on blocks,
 //!    [`sessions`], [`events`] and [`admin`] the others. `transfer` moves the bytes, with one route for each kind of memory.
 //! 3. `stripes`: one transfer on several TCP connections. `rpc`: hello, deadline and retries (limited by [`budget`]) of every call.
@@ -54,6 +54,7 @@ pub mod events;
 mod fake_server;
 pub mod get;
 pub mod identity;
+pub mod keys;
 pub mod lookup;
 pub mod namespace;
 mod process;

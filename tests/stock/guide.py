@@ -21,7 +21,7 @@ EXAMPLE = VECTORS["example"]
 
 def printed(page: str, containing: str) -> str:
     """Returns the only code block of a page that contains this text."""
-    blocks = re.findall(r"^```\w+\n(.*?)^```$", (ROOT / "docs" / page).read_text(), re.DOTALL | re.MULTILINE)
+    blocks = re.findall(r"^```[\w,]+\n(.*?)^```$", (ROOT / "docs" / page).read_text(), re.DOTALL | re.MULTILINE)
     (block,) = (each for each in blocks if containing in each)
     return block
 

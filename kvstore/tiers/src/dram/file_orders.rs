@@ -1,8 +1,26 @@
-//! How a tenant gets its next file, and how large that file is.
+//! How a tenant gets its next file of the arena, and how large that file is.
 //!
-//! Clients map whole files, so tenants cannot share one. A large tenant takes spare files, which have the full size and are
-//! prepared in advance. A small one *orders* files that at most double its memory until it has that of one full file. Memory that belongs to no
-//! tenant is *unassigned*, even if a spare file occupies it, because spare files give way to orders.
+//! Clients map whole files, so tenants cannot share one, and whatever a tenant leaves unused in its files is lost to the others. Files
+//! therefore grow with their tenant. A *large* tenant, which holds about one *full* file's worth of memory or more, takes *spare* files,
+//! which have the full size and are prepared in advance. A *small* one *orders* a smaller file and waits until it is created, unless a
+//! spare one would harm nobody ([`may_take_spare`]).
+//!
+//! With full files of 1 GiB and slots of 1 MiB, [`NextFile::for_demand`] gives these sizes, in MiB and without the files' metadata:
+//!
+//! ```text
+//! held  wanted  reduced  needed
+//!    0       2        2       2   the first file is 1/512 of a full one
+//!   16      16        4       6   each further one doubles the tenant's memory,
+//!  512     256      128     192   but is at most a quarter of a full one,
+//! 1000      24       24      24   and at most completes the memory of a full one
+//! 1024    1024      256     384   the tenant is large
+//! ```
+//!
+//! So a tenant that holds 16 MiB gets 16 MiB more if that much is available, 4 MiB if at least 6 MiB are, and otherwise nothing until
+//! parts have been evicted. Memory is *available* if it belongs to no tenant and nobody else has claimed it. That includes the memory of
+//! spare files, because they give way to orders.
+//!
+//! Invariants: `0 < reduced <= needed <= wanted <= full`, so an order never exceeds the available memory. A tenant has at most one order.
 
 use std::time::Instant;
 
@@ -13,26 +31,37 @@ use super::file::{MIN_EXTENT_BYTES, file_bytes_for};
 use super::memory::UNIT_BYTES;
 use super::state::{AllocatorState, PROMISE};
 
-/// The first file of a small tenant is this fraction of a full one.
-const FIRST_FILE_SHARE: u64 = 512;
-/// Small tenants also get spare files while that leaves at most this fraction of the arena unused in the files of tenants.
-const UNUSED_SHARE: u64 = 8;
+/// The first file of a tenant is a full one divided by this. No later file is smaller.
+const FIRST_FILE_DIVISOR: u64 = 512;
+/// The files of a small tenant are at most a full one divided by this.
+const SMALL_FILE_DIVISOR: u64 = 4;
+/// In a pressed arena, a small tenant grows by its memory divided by this instead of doubling it, because other tenants then lose parts
+/// for whatever stays unused in the new file.
+const PRESSED_GROWTH_DIVISOR: u64 = 4;
+/// A reduced file is the tenant's memory, counted up to one full file, divided by this.
+const REDUCED_FILE_DIVISOR: u64 = 4;
+/// A reduced file must leave its own size divided by this available. That remainder serves smaller tenants, for each of which a large file
+/// would otherwise be emptied.
+const REMAINDER_DIVISOR: u64 = 2;
+/// Small tenants get spare files as long as the unused memory in the files of all tenants stays within the arena divided by this.
+const UNUSED_DIVISOR: u64 = 8;
 
 /// A file that a tenant waits for. Each tenant has at most one order.
 pub(super) struct FileOrder {
     pub(super) tenant: TenantId,
     pub(super) bytes: u64,
+    /// The file is being created.
     pub(super) is_begun: bool,
 }
 
-/// Unassigned memory that is kept for the tenant for which it was emptied.
+/// Memory without a tenant that is kept, for a limited time, for the tenant for which it was emptied.
 struct KeptMemory {
     tenant: TenantId,
     bytes: u64,
     until: Instant,
 }
 
-/// The claims of tenants on unassigned memory.
+/// The claims of tenants on memory that belongs to none of them.
 #[derive(Default)]
 pub(super) struct Claims {
     pub(super) orders: Vec<FileOrder>,
@@ -63,11 +92,52 @@ impl Claims {
     }
 }
 
+/// What the size of a tenant's next file depends on.
+#[derive(Clone, Copy, Debug)]
+struct FileDemand {
+    full_bytes: u64,
+    /// The size of each file is a multiple of this.
+    file_unit_bytes: u64,
+    /// The arena is *pressed*: a reservation has recently found no room.
+    is_pressed: bool,
+    /// The size of all files that the tenant has.
+    held_bytes: u64,
+    /// The size of the slot that it needs, in units of [`UNIT_BYTES`].
+    slot_units: u32,
+    /// It already has slots of this size.
+    has_such_slots: bool,
+}
+
+impl FileDemand {
+    /// Returns the size of a file for the slots that fit into `bytes`, and at least for one. It includes their metadata.
+    fn file_for(self, bytes: u64) -> u64 {
+        file_bytes_for(bytes, self.slot_units).next_multiple_of(self.file_unit_bytes).min(self.full_bytes)
+    }
+
+    fn first_file_bytes(self) -> u64 {
+        (self.full_bytes / FIRST_FILE_DIVISOR).max(MIN_EXTENT_BYTES)
+    }
+
+    fn wanted_bytes(self) -> u64 {
+        let slot_bytes = u64::from(self.slot_units) * UNIT_BYTES as u64;
+        let missing_to_full = self.full_bytes.saturating_sub(self.held_bytes);
+        // What is missing to one full file's worth would not make a file of its own.
+        let is_large = missing_to_full < self.first_file_bytes().max(slot_bytes);
+        if is_large {
+            return self.full_bytes;
+        }
+        let growth = if self.is_pressed { self.held_bytes / PRESSED_GROWTH_DIVISOR } else { self.held_bytes };
+        let max_growth = (self.full_bytes / SMALL_FILE_DIVISOR).min(missing_to_full);
+        self.file_for(growth.min(max_growth).max(self.first_file_bytes()))
+    }
+}
+
 /// The sizes that a tenant's next file can have, in bytes.
+#[derive(Debug)]
 pub(super) struct NextFile {
-    /// The size if there is enough memory.
+    /// The size if that much memory is available.
     pub(super) wanted: u64,
-    /// The size if memory is short.
+    /// The size if less is.
     reduced: u64,
     /// The available memory without which the tenant gets no file.
     pub(super) needed: u64,
@@ -76,32 +146,68 @@ pub(super) struct NextFile {
 impl NextFile {
     /// The next file of a tenant that needs a slot of this many units.
     pub(super) fn of(state: &AllocatorState, config: &ArenaConfig, tenant: TenantId, units: u32) -> Self {
-        let full = config.file_bytes();
-        let first = (full / FIRST_FILE_SHARE).max(MIN_EXTENT_BYTES);
-        let file_for = |bytes| file_bytes_for(bytes, units).next_multiple_of(config.file_unit_bytes).min(full);
         let domain = state.domains.get(&tenant);
-        let held = domain.map_or(0, |domain| domain.file_bytes);
-        let rest = full.saturating_sub(held);
-        let is_large = rest < first.max(u64::from(units) * UNIT_BYTES as u64);
-        // In a full arena, others lose parts for whatever stays unused in the new file.
-        let growth = if state.is_pressed() { held / 4 } else { held };
-        let wanted = if is_large { full } else { file_for(growth.min(full / 4).min(rest).max(first)) };
-        // Without a slot of this size, the tenant cannot even replace its own parts, so any file helps.
-        if domain.is_none_or(|domain| !domain.classes.contains_key(&units)) {
-            let reduced = file_for(first);
-            return Self { wanted, reduced, needed: reduced };
-        }
-        // Some memory stays for smaller tenants, each of which would otherwise have a large file emptied.
-        let reduced = file_for((held.min(full) / 4).max(first)).min(wanted);
-        Self { wanted, reduced, needed: (reduced + reduced / 2).min(wanted) }
+        Self::for_demand(FileDemand {
+            full_bytes: config.file_bytes(),
+            file_unit_bytes: config.file_unit_bytes,
+            is_pressed: state.is_pressed(),
+            held_bytes: domain.map_or(0, |domain| domain.file_bytes),
+            slot_units: units,
+            has_such_slots: domain.is_some_and(|domain| domain.classes.contains_key(&units)),
+        })
     }
 
+    fn for_demand(demand: FileDemand) -> Self {
+        let wanted = demand.wanted_bytes();
+        let next = if demand.has_such_slots {
+            let growth = demand.held_bytes.min(demand.full_bytes) / REDUCED_FILE_DIVISOR;
+            let reduced = demand.file_for(growth.max(demand.first_file_bytes())).min(wanted);
+            let remainder = reduced / REMAINDER_DIVISOR;
+            Self { wanted, reduced, needed: (reduced + remainder).min(wanted) }
+        } else {
+            // Without a slot of this size, the tenant cannot even replace its own parts, so it takes the smallest file and leaves no
+            // remainder.
+            let reduced = demand.file_for(demand.first_file_bytes());
+            Self { wanted, reduced, needed: reduced }
+        };
+        debug_assert!(0 < next.reduced && next.reduced <= next.needed, "{next:?} for {demand:?}");
+        debug_assert!(next.needed <= next.wanted && next.wanted <= demand.full_bytes, "{next:?} for {demand:?}");
+        next
+    }
+
+    /// Returns the size to order, or `None` if too little memory is available.
     fn bytes_within(&self, available: u64) -> Option<u64> {
-        (available >= self.needed).then_some(if available >= self.wanted { self.wanted } else { self.reduced })
+        if available >= self.wanted {
+            Some(self.wanted)
+        } else if available >= self.needed {
+            Some(self.reduced)
+        } else {
+            None
+        }
     }
 }
 
-/// The unassigned bytes that are neither ordered nor kept for another tenant.
+/// What decides between a spare file and an ordered one.
+#[derive(Clone, Copy, Debug)]
+struct SpareFacts {
+    capacity_bytes: u64,
+    full_bytes: u64,
+    /// The memory in the files of all tenants that holds no part.
+    unused_bytes: u64,
+    /// [`NextFile::wanted`] of this tenant.
+    wanted_bytes: u64,
+    is_only_tenant: bool,
+    /// The operating system has just refused a new file, so an order would fail too.
+    are_files_refused: bool,
+}
+
+fn may_take_spare(facts: SpareFacts) -> bool {
+    let wants_full_file = facts.wanted_bytes == facts.full_bytes;
+    let is_waste_affordable = facts.unused_bytes + facts.full_bytes <= facts.capacity_bytes / UNUSED_DIVISOR;
+    wants_full_file || facts.is_only_tenant || is_waste_affordable || facts.are_files_refused
+}
+
+/// The bytes that belong to no tenant, and are neither ordered nor kept for another tenant.
 pub(super) fn available_bytes(state: &AllocatorState, config: &ArenaConfig, tenant: TenantId, now: Instant) -> u64 {
     let ordered = state.claims.orders.iter().map(|order| order.bytes);
     let kept = state.claims.kept.iter().filter(|kept| kept.tenant != tenant && now < kept.until);
@@ -109,7 +215,7 @@ pub(super) fn available_bytes(state: &AllocatorState, config: &ArenaConfig, tena
     config.capacity_bytes.saturating_sub(state.assigned_bytes + claimed)
 }
 
-/// Whether a tenant's next file is a spare one. While the system refuses new files, there are no others.
+/// Whether a tenant's next file is a spare one.
 pub(super) fn takes_spares(
     state: &AllocatorState,
     config: &ArenaConfig,
@@ -117,14 +223,17 @@ pub(super) fn takes_spares(
     units: u32,
     now: Instant,
 ) -> bool {
-    let unused = state.assigned_bytes - state.used_bytes;
-    state.domains.keys().all(|other| *other == tenant)
-        || unused + config.file_bytes() <= config.capacity_bytes / UNUSED_SHARE
-        || NextFile::of(state, config, tenant, units).wanted == config.file_bytes()
-        || state.is_refused(now)
+    may_take_spare(SpareFacts {
+        capacity_bytes: config.capacity_bytes,
+        full_bytes: config.file_bytes(),
+        unused_bytes: state.assigned_bytes - state.used_bytes,
+        wanted_bytes: NextFile::of(state, config, tenant, units).wanted,
+        is_only_tenant: state.domains.keys().all(|other| *other == tenant),
+        are_files_refused: state.is_refused(now),
+    })
 }
 
-/// Orders a tenant's next file, for which empty files are removed if necessary. `false`: parts must be evicted first.
+/// Orders the next file of a tenant that has no order yet. `false`: parts must be evicted first.
 pub(super) fn order(
     state: &mut AllocatorState,
     config: &ArenaConfig,
@@ -132,16 +241,24 @@ pub(super) fn order(
     units: u32,
     now: Instant,
 ) -> bool {
+    debug_assert!(!state.claims.has_order(tenant), "a tenant has at most one order");
     loop {
         let next = NextFile::of(state, config, tenant, units);
-        let bytes = next.bytes_within(available_bytes(state, config, tenant, now));
-        let bytes = bytes.filter(|_| !state.is_refused(now) && state.free_index(0).is_some());
+        let available = available_bytes(state, config, tenant, now);
+        let can_create_file = !state.is_refused(now) && state.free_index(0).is_some();
+        let bytes = if can_create_file { next.bytes_within(available) } else { None };
+        // Removing an empty file costs no parts, so that comes before settling for a reduced file or for none.
         if bytes != Some(next.wanted) && state.retire_empty_file(tenant, units, now) {
             continue;
         }
         let Some(bytes) = bytes else { return false };
+        debug_assert!(bytes <= available, "an order of {bytes} bytes exceeds the {available} available ones");
+        // The order takes the place of the memory that was kept for it.
         state.claims.take_kept(tenant);
         state.claims.orders.push(FileOrder { tenant, bytes, is_begun: false });
         return true;
     }
 }
+
+#[cfg(test)]
+mod tests;

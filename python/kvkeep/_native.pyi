@@ -473,6 +473,13 @@ class CachedPrefix:
     def load_seconds(self) -> float | None:
         """Estimated time to load the prefix, from recent gets. None: one of its tiers has no recent measurement."""
     @property
+    def nvme_read_seconds(self) -> float | None:
+        """Time that the server's disks need for the blocks that are only on NVMe. None: there are none, or the disks have no
+        recent measurement."""
+    @property
+    def nvme_wait_seconds(self) -> float:
+        """Time for the reads of all clients that come before these, including those that `promote` has just begun."""
+    @property
     def recompute_seconds(self) -> float | None:
         """Time to compute the prefix, from the declarations in the layout. None: not declared."""
     @property
@@ -872,12 +879,14 @@ class Namespace:
     def release(self, leases: int | Sequence[int] = (), *, requests: Sequence[bytes | str] = ()) -> None:
         """Ends leases, by lease id or by request id. Returns at once and does not fail if the server is unreachable."""
     def report_prompt(
-        self, prefix: CachedPrefix | None, *, blocks: int, own: int, requested: int = 0, loaded: int = 0, unvouched_tokens: int = 0
+        self, prefix: CachedPrefix | None, *, blocks: int, own: int, requested: int = 0, loaded: int = 0, unvouched_tokens: int = 0,
+        disk_busy: bool = False,
     ) -> None:
         """Adds a prompt to the hit rate, and returns at once. `prefix` is the result of its lookup with `statuses` and `Call.reported`, or
         None if that came too late. The others count blocks from the prompt's beginning: all that were looked up, those in the engine's
         own cache, and the ends of its load and of what has arrived. `unvouched_tokens` were not saved, because they depend on KV cache
-        from a source that the connector cannot vouch for. With `blocks=0`, only those are reported."""
+        from a source that the connector cannot vouch for. With `blocks=0`, only those are reported. `disk_busy`: the stored blocks
+        after the load were computed because NVMe would have taken too long. Otherwise they count as `cancelled`."""
     def report_holes(self, *, outage_tokens: int = 0, hashing_tokens: int = 0, refused_tokens: int = 0) -> None:
         """Tells `kvkeep status` how many tokens the connector has given up on, and returns at once. Their saves failed because the server
         was unreachable, because the weights were still being hashed, or because the server refused them."""

@@ -112,6 +112,16 @@ impl CachedPrefix {
     }
 
     #[getter]
+    fn nvme_read_seconds(&self) -> Option<f64> {
+        self.found().and_then(|m| micros(m.estimate.nvme_read_us))
+    }
+
+    #[getter]
+    fn nvme_wait_seconds(&self) -> f64 {
+        self.found().and_then(|m| micros(m.estimate.nvme_wait_us)).unwrap_or_default()
+    }
+
+    #[getter]
     fn recompute_seconds(&self) -> Option<f64> {
         self.found().and_then(|m| micros(m.estimate.recompute_us))
     }

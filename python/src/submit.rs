@@ -25,7 +25,7 @@ impl Namespace {
         self.engine()?.keep_renewed(lease.into()).map_err(|e| raise(&e))
     }
 
-    #[pyo3(signature = (prefix, *, blocks, own, requested = 0, loaded = 0, unvouched_tokens = 0))]
+    #[pyo3(signature = (prefix, *, blocks, own, requested = 0, loaded = 0, unvouched_tokens = 0, disk_busy = false))]
     fn report_prompt(
         &self,
         prefix: Option<&crate::results::CachedPrefix>,
@@ -34,12 +34,18 @@ impl Namespace {
         requested: u32,
         loaded: u32,
         unvouched_tokens: u32,
+        disk_busy: bool,
     ) -> PyResult<()> {
         self.engine()?.report_unvouched(unvouched_tokens).map_err(|e| raise(&e))?;
         // A query that the server has refused as invalid does not count.
         let Ok(prefix) = prefix.map(|prefix| prefix.0.as_ref()).transpose() else { return Ok(()) };
         let outcome = kvkeep_client::PromptOutcome { blocks, own, requested, loaded };
-        self.engine()?.report_prompt(prefix, outcome).map_err(|e| raise(&e))
+        let engine = self.engine()?;
+        let reported = match prefix {
+            Some(prefix) if disk_busy => engine.report_prompt_at_busy_disk(prefix, outcome),
+            _ => engine.report_prompt(prefix, outcome),
+        };
+        reported.map_err(|e| raise(&e))
     }
 
     #[pyo3(signature = (*, outage_tokens = 0, hashing_tokens = 0, refused_tokens = 0))]

@@ -2,6 +2,7 @@
 
 use kvkeep_core::{MissReason, Tier};
 use kvkeep_proto::v1;
+use kvkeep_wire::convert::TokenMiss;
 
 use crate::call::Call;
 use crate::error::Result;
@@ -22,8 +23,9 @@ pub struct PromptOutcome {
 }
 
 impl PromptOutcome {
-    /// Returns the report without its handle. `None`: there is nothing to count, or no server to count it.
-    pub(crate) fn report(self, prefix: &CachedPrefix) -> Option<v1::PromptReport> {
+    /// Returns the report without its handle. `None`: there is nothing to count, or no server to count it. `unloaded`: why
+    /// the engine has not asked for the other stored blocks.
+    pub(crate) fn report(self, prefix: &CachedPrefix, unloaded: TokenMiss) -> Option<v1::PromptReport> {
         let reason = prefix.reason.unwrap_or(MissReason::NeverStored);
         if self.own >= self.blocks || reason == MissReason::Unreachable {
             return None;
@@ -39,14 +41,14 @@ impl PromptOutcome {
             MissReason::Late | MissReason::Throttled | MissReason::Weights => self.blocks,
             _ => prefix.estimate.blocks_with_reason.max(1),
         };
-        for (reason, end) in [
-            (MissReason::Io, self.requested),
-            (MissReason::Cancelled, prefix.prefix_blocks),
-            (reason, prefix.prefix_blocks.saturating_add(with_reason)),
-            (MissReason::NeverStored, self.blocks),
+        for (miss, end) in [
+            (MissReason::Io.into(), self.requested),
+            (unloaded, prefix.prefix_blocks),
+            (reason.into(), prefix.prefix_blocks.saturating_add(with_reason)),
+            (MissReason::NeverStored.into(), self.blocks),
         ] {
             let end = end.clamp(counted, self.blocks);
-            *report.missed_blocks.entry(reason.code().into()).or_default() += end - counted;
+            *report.missed_blocks.entry(miss.to_proto().cast_unsigned()).or_default() += end - counted;
             counted = end;
         }
         Some(report)
@@ -56,7 +58,7 @@ impl PromptOutcome {
 impl Namespace {
     /// Adds a prompt to the hit rate. `prefix` is the result of its lookup, which must have asked for the statuses.
     pub async fn report_prompt(&self, prefix: &CachedPrefix, outcome: PromptOutcome, call: &Call) -> Result<()> {
-        let Some(mut report) = outcome.report(prefix) else { return Ok(()) };
+        let Some(mut report) = outcome.report(prefix, MissReason::Cancelled.into()) else { return Ok(()) };
         report.handle = self.wire_handle();
         let request = |ctx| v1::ReleaseRequest { ctx: Some(ctx), prompts: vec![report.clone()], ..Default::default() };
         self.client.shared.call(call, request).await.map(drop)

@@ -14,7 +14,12 @@ use kvkeep_core::{
 
 use super::leases::ask;
 use super::put::PutRequest;
+use super::read_backlog::ReadForecast;
 use super::{BlockStore, Caller, SLICE_KEYS};
+
+/// A lookup starts no prefetch that would let its tenant wait for more than this part of DRAM, because those blocks would evict
+/// each other before they are used.
+const PREFETCH_SHARE: u64 = 2;
 
 /// A lease, and its remaining time.
 pub type HeldLease = (LeaseId, Duration);
@@ -51,6 +56,8 @@ pub struct LookupResult {
     pub recompute_us: u64,
     /// Estimated time to load them, in microseconds. `None`: a tier has no recent measurement.
     pub load_us: Option<u64>,
+    /// The time that the drives need for the parts that are only on NVMe. `None`: they have no recent measurement.
+    pub nvme: Option<ReadForecast>,
 }
 
 impl BlockStore {
@@ -100,7 +107,10 @@ impl BlockStore {
         while lookup.lease.is_some() && matcher.settle(&mut self.storage.directory.lock(), info, self.clock.policy()) {}
         let outcome = matcher.finish(|index| self.journal.why_absent(&lookup.digests[index]));
         let boundary = outcome.prefix_blocks as usize;
-        if lookup.promote && outcome.lower_bytes > 0 {
+        let backlog = &self.promoter.turns.backlog;
+        let fits =
+            || backlog.bytes_of(caller.tenant) + outcome.lower_bytes <= self.config.dram.bytes.0 / PREFETCH_SHARE;
+        if lookup.promote && outcome.lower_bytes > 0 && fits() {
             self.prefetcher.prefetch(caller, &lookup.digests[..boundary]);
         }
         let prefix_tokens = boundary as u64 * u64::from(namespace.layout.tokens_per_block);
@@ -109,6 +119,7 @@ impl BlockStore {
             lease: outcome.lease.and_then(|id| Some((id, self.leases.left_of(id)?))),
             recompute_us: namespace.layout.prefill_us(prefix_tokens),
             load_us: self.rates.load_us(outcome.upper_bytes, outcome.lower_bytes, self.promoter.under_way() as u64),
+            nvme: backlog.forecast(caller.tenant, outcome.lower_bytes),
             outcome,
             namespace,
         })
@@ -198,6 +209,6 @@ impl LookupResult {
             reason: Some(MissReason::Weights),
             ..LookupOutcome::default()
         };
-        Self { namespace, outcome, prefix_tokens: 0, lease: None, recompute_us: 0, load_us: Some(0) }
+        Self { namespace, outcome, prefix_tokens: 0, lease: None, recompute_us: 0, load_us: Some(0), nvme: None }
     }
 }

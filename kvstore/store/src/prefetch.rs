@@ -10,7 +10,7 @@ use super::storage::Storage;
 use super::{Caller, SLICE_KEYS};
 
 /// Most prefetch reads that run at the same time.
-const MAX_PREFETCH_READS: u64 = 16;
+const MAX_PREFETCH_READS: u64 = 64;
 
 /// Limits how many prefetched parts wait, and how many are read at a time.
 pub struct Prefetcher {
@@ -48,9 +48,12 @@ impl Prefetcher {
                 };
                 started += 1;
                 let prefetcher = Arc::clone(self);
+                let queued = self.promoter.turns.backlog.add(caller.tenant, located.len.into());
                 tokio::spawn(async move {
                     let _turn = prefetcher.turns.take(caller.tenant, 1).await;
-                    prefetcher.promoter.read_up(caller, &located, None).await;
+                    // The read takes its place in the backlog. Its state is boxed, so that waiting tasks stay small.
+                    drop(queued);
+                    Box::pin(prefetcher.promoter.read_up(caller, &located, None)).await;
                     drop(place);
                 });
             }

@@ -9,6 +9,7 @@ use kvkeep_tiers::nvme::padded;
 use super::Caller;
 use super::config::StoreConfig;
 use super::dram_eviction::DramEvictor;
+use super::read_backlog::ReadBacklog;
 use super::read_coalescing::{CoalescedReads, ReadOutcome};
 use super::read_turns::ReadTurns;
 use super::storage::Storage;
@@ -29,7 +30,7 @@ impl Promoter {
         Arc::new(Self {
             storage: Arc::clone(storage),
             evictor: Arc::clone(evictor),
-            turns: ReadTurns::new(config),
+            turns: ReadTurns::new(config, ReadBacklog::new(&storage.counters)),
             reads: CoalescedReads::default(),
             remote_reads: CoalescedReads::default(),
         })

@@ -41,7 +41,8 @@ pub async fn read_batch(
     if found.is_empty() {
         return;
     }
-    let _turn = store.promoter.turns.for_batch(tenant, found.len()).await;
+    let wanted_bytes = places.iter().map(|(_, len)| u64::from(*len)).sum();
+    let _turn = store.promoter.turns.for_batch(tenant, found.len(), wanted_bytes).await;
     let mut parts = 0;
     let mut bytes = 0;
     let expect = |n: usize| expected(&found[n].1, reads[found[n].0].key.clone());

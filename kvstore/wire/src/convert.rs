@@ -3,6 +3,10 @@
 //! Every value of `kvkeep-core` can be converted to a message. A message is refused if it has a number that this version
 //! does not define, unless the `.proto` file says how to read an unset field.
 
+mod token_miss;
+
+pub use token_miss::TokenMiss;
+
 use std::time::Duration;
 
 use bytes::Bytes;

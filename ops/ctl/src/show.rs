@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use kvkeep_client::convert::TokenMiss;
 use kvkeep_client::{SessionInfo, convert, proto};
-use kvkeep_core::{KvLayout, MissReason, Rule, Tier};
+use kvkeep_core::{KvLayout, Rule, Tier};
 use serde_json::{Value, json};
 
 use crate::output::fields;
@@ -16,7 +17,7 @@ pub fn tier(number: i32) -> Option<&'static str> {
 
 /// Returns the name of a miss reason. `None`: there is none.
 pub fn reason(number: i32) -> Option<&'static str> {
-    convert::reason_opt_from_proto(number).map(MissReason::word)
+    TokenMiss::from_proto(number).map(TokenMiss::word)
 }
 
 /// Formats a 64-bit id or version in hexadecimal. As a JSON number, many programs would round it.

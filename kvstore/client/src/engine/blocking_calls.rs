@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use kvkeep_core::ids::LeaseId;
 use kvkeep_core::{MissReason, PartStatus, RequestId};
+use kvkeep_wire::convert::TokenMiss;
 
 use super::fallback::Miss;
 use super::io::{GRACE, Io, Release};
@@ -123,7 +124,20 @@ impl Engine {
     /// # Errors
     /// `config` if no engine can run in this process.
     pub fn report_prompt(&self, prefix: Option<&CachedPrefix>, outcome: PromptOutcome) -> Result<()> {
-        if let Some(report) = outcome.report(prefix.unwrap_or(&CachedPrefix::miss(0, MissReason::Late))) {
+        self.report(prefix.unwrap_or(&CachedPrefix::miss(0, MissReason::Late)), outcome, MissReason::Cancelled.into())
+    }
+
+    /// As [`Self::report_prompt`], for an engine that has computed the stored blocks after its load because NVMe would have taken
+    /// too long. They count as `disk_busy` instead of `cancelled`.
+    ///
+    /// # Errors
+    /// `config` if no engine can run in this process.
+    pub fn report_prompt_at_busy_disk(&self, prefix: &CachedPrefix, outcome: PromptOutcome) -> Result<()> {
+        self.report(prefix, outcome, TokenMiss::DiskBusy)
+    }
+
+    fn report(&self, prefix: &CachedPrefix, outcome: PromptOutcome, unloaded: TokenMiss) -> Result<()> {
+        if let Some(report) = outcome.report(prefix, unloaded) {
             self.state()?.release(std::iter::once(Release::Report(Box::new(report))));
         }
         Ok(())

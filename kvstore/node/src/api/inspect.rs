@@ -503,10 +503,7 @@ fn traffic_to_proto((tenant, model, counters): (String, String, Arc<ModelCounter
         lookups: counters.lookups(),
         lookup_tokens: found.iter().map(|(_, n)| n).sum::<u64>() + missed.iter().map(|(_, n)| n).sum::<u64>(),
         found: found.iter().map(|(t, n)| v1::TierTokens { tier: convert::tier_to_proto(*t), tokens: *n }).collect(),
-        missed: missed
-            .iter()
-            .map(|(r, n)| v1::MissedTokens { reason: convert::reason_opt_to_proto(Some(*r)), tokens: *n })
-            .collect(),
+        missed: missed.iter().map(|(r, n)| v1::MissedTokens { reason: r.to_proto(), tokens: *n }).collect(),
         saved_us: counters.saved_us(),
     }
 }

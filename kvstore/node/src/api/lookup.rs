@@ -13,7 +13,7 @@ use kvkeep_store::lookup::{Lookup, LookupResult};
 use kvkeep_store::mapped::{ArenaLocation, PartLocation, PartLocations};
 use kvkeep_store::reservations::ReservationId;
 use kvkeep_tiers::dram::MappedSite;
-use kvkeep_wire::convert;
+use kvkeep_wire::convert::{self, TokenMiss};
 use kvkeep_wire::mapped_table::{self, Record, RecordPlace};
 
 use super::call_meter::{CallMeter, FoundKeys};
@@ -297,9 +297,10 @@ impl Api {
             .loaded_blocks
             .iter()
             .filter_map(|(tier, blocks)| Some((convert::tier_opt_from_proto(tier.cast_signed())?, tokens(*blocks))));
-        let missed = report.missed_blocks.iter().filter_map(|(reason, blocks)| {
-            Some((convert::reason_opt_from_proto(reason.cast_signed())?, tokens(*blocks)))
-        });
+        let missed = report
+            .missed_blocks
+            .iter()
+            .filter_map(|(reason, blocks)| Some((TokenMiss::from_proto(reason.cast_signed())?, tokens(*blocks))));
         self.telemetry.traffic.of(&namespace).looked_up(loaded.collect(), missed);
         Ok(())
     }
@@ -499,6 +500,11 @@ fn tier_code(level: Option<Level>) -> u8 {
     }
 }
 
+/// Rounds up, because 0 means that nothing is known or waits.
+fn micros(time: Duration) -> u64 {
+    u64::try_from(time.as_nanos().div_ceil(1000)).unwrap_or(u64::MAX)
+}
+
 fn lookup_to_proto(
     found: LookupResult,
     further: &[(Tier, FurtherBlocks)],
@@ -533,6 +539,8 @@ fn lookup_to_proto(
             recompute_us: found.recompute_us,
             verdict: verdict as i32,
             blocks_with_reason,
+            nvme_read_us: found.nvme.map_or(0, |forecast| micros(forecast.read)),
+            nvme_wait_us: found.nvme.map_or(0, |forecast| micros(forecast.wait)),
         }),
         reason: convert::reason_opt_to_proto(outcome.reason),
         statuses: Bytes::from(outcome.statuses),

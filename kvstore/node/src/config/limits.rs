@@ -126,7 +126,7 @@ impl Default for LimitsSection {
             max_events: 65_536,
             max_watchers: 64,
             max_history: 65_536,
-            max_prefetch_queue: 4_096,
+            max_prefetch_queue: 32_768,
             get_read_ahead_bytes: ByteSize(0),
             max_region_bytes: ByteSize(0),
             max_regions: 64,

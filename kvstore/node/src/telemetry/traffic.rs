@@ -7,8 +7,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
 use kvkeep_core::catalogue::NamespaceRecord;
-use kvkeep_core::{Digest, MissReason, RequestId, TenantId, Tier};
+use kvkeep_core::{Digest, RequestId, TenantId, Tier};
 use kvkeep_store::counters::{Count, ReasonCounts};
+use kvkeep_wire::convert::TokenMiss;
 use parking_lot::Mutex;
 
 use super::by_tier::ByTier;
@@ -35,6 +36,7 @@ pub struct ModelCounters {
     lookups: Count,
     found: ByTier<Count>,
     missed: ReasonCounts,
+    disk_busy: Count,
     saved_us: AtomicI64,
 }
 
@@ -94,10 +96,15 @@ pub fn split(tokens: u64, dram_bytes: u64, nvme_bytes: u64) -> [u64; 2] {
 
 impl ModelCounters {
     /// Counts a lookup: the tokens that it has found in each tier, and those that it has missed.
-    pub fn looked_up(&self, found: ByTier, missed: impl IntoIterator<Item = (MissReason, u64)>) {
+    pub fn looked_up(&self, found: ByTier, missed: impl IntoIterator<Item = (impl Into<TokenMiss>, u64)>) {
         self.lookups.one();
         found.iter().for_each(|(tier, tokens)| self.found[tier].add(*tokens));
-        missed.into_iter().for_each(|(reason, tokens)| self.missed.add(reason, tokens));
+        for (miss, tokens) in missed {
+            match miss.into() {
+                TokenMiss::Block(reason) => self.missed.add(reason, tokens),
+                TokenMiss::DiskBusy => self.disk_busy.add(tokens),
+            }
+        }
     }
 
     /// Counts the time that a load has saved. It is negative if the engine would have computed the tokens sooner.
@@ -116,8 +123,9 @@ impl ModelCounters {
     }
 
     /// Returns the tokens that were missed for each reason.
-    pub fn missed(&self) -> impl Iterator<Item = (MissReason, u64)> {
-        self.missed.iter()
+    pub fn missed(&self) -> impl Iterator<Item = (TokenMiss, u64)> {
+        let of_blocks = self.missed.iter().map(|(reason, tokens)| (reason.into(), tokens));
+        of_blocks.chain([(TokenMiss::DiskBusy, self.disk_busy.get())])
     }
 
     /// Returns the time that loads have saved, in microseconds. 0 if they have saved none.
@@ -129,7 +137,7 @@ impl ModelCounters {
 #[cfg(test)]
 pub(crate) mod tests {
     use kvkeep_core::layout::Fingerprint;
-    use kvkeep_core::{KvLayout, NamespaceId, Topology, WeightsVersion};
+    use kvkeep_core::{KvLayout, MissReason, NamespaceId, Topology, WeightsVersion};
 
     use super::*;
 

@@ -353,6 +353,12 @@ async fn every_metric_is_described_in_the_page_about_metrics() {
     for reason in MissReason::ALL {
         writeln!(reasons, "| `{reason}` | {} |", sentence(*reason)).unwrap();
     }
+    let disk_busy = kvkeep_wire::convert::TokenMiss::DiskBusy;
+    writeln!(
+        reasons,
+        "| `{disk_busy}` | the engine computed it, because reading it from NVMe would have taken too long |"
+    )
+    .unwrap();
     check_page("reference/metrics.md", |page| {
         let page = replace_section(page, "metrics", &(table + "\n"));
         replace_section(&page, "reasons", &(reasons + "\n"))

@@ -4,8 +4,9 @@ use std::cmp::Reverse;
 use std::fmt::Display;
 use std::time::Instant;
 
+use kvkeep_client::convert::TokenMiss;
 use kvkeep_client::proto::{LabelLoads, ModelTraffic, StatusReply};
-use kvkeep_core::{MissReason, Tier};
+use kvkeep_core::Tier;
 use serde_json::{Value, json};
 
 use crate::failure::Outcome;
@@ -66,7 +67,7 @@ pub fn describe(now: &Reading, before: Option<&Reading>, cluster: Option<&Outcom
         rates: traffic(now.unix_ms, |count| change.per_s(|reply| Some(count(reply)))),
         tiers: show::list(reply.stats.as_ref().map_or(&[], |stats| &stats.tiers), show::tier_stats),
         found: tokens_by(change, Tier::ALL, found),
-        missed: tokens_by(change, MissReason::ALL, missed),
+        missed: tokens_by(change, &Vec::from_iter(TokenMiss::all()), missed),
         sessions: show::list(&reply.top_labels, |session| describe_session(change, session)),
         models: show::list(&reply.traffic, |model| describe_model(change, model)),
         nodes: verdict["nodes"],
@@ -124,7 +125,7 @@ fn found(model: &ModelTraffic, tier: Tier) -> u64 {
     found.map(|found| found.tokens).sum()
 }
 
-fn missed(model: &ModelTraffic, reason: MissReason) -> u64 {
+fn missed(model: &ModelTraffic, reason: TokenMiss) -> u64 {
     let missed = model.missed.iter().filter(|missed| show::reason(missed.reason) == Some(reason.word()));
     missed.map(|missed| missed.tokens).sum()
 }

@@ -14,7 +14,6 @@ TRACES = {"chat": "mooncake_chat", "agents": "agentic_coding"}
 WORKLOADS = ("chat", "documents", "agents")
 SCRIPT = "ops/dev/run --script"
 PEERS_VENV = "target/peers-venv"
-LOCK_EXAMPLE = "target/release/examples/directory_lock"
 PATHS = (
     "memcpy,shm_copy,raw_tcp,raw_tls,region_get,region_put,port_get,port_put,port_get_tls,port_put_tls,"
     "mooncake_shm_agent,mooncake_tcp,redis"
@@ -31,8 +30,6 @@ class Part:
     """Further flags of the published run."""
     quick: str = ""
     """Those of `--quick` instead."""
-    output_flag: str = "--json"
-    """It is appended, followed by the file for the results."""
     is_offline: bool = True
     """It installs nothing, and can run with only a loopback interface."""
 
@@ -82,8 +79,6 @@ def _parts() -> Iterator[Part]:
     yield Part("encryption", "kvkeep-bench encryption", speed, "--mib 256 --window-ms 300", short)
     dump = f"{SCRIPT} bench/engines/dump_kv.py HuggingFaceTB/SmolLM2-135M-Instruct target/smollm2.kv"
     yield Part("codecs", f"{dump} && kvkeep-bench codec --data target/smollm2.kv", codecs, quick="--bytes 8MiB")
-    held = report("held_us_per_gb", "saturates_at_gb_per_s", "held_us_per_lookup", "saturates_at_lookups_per_s")
-    yield Part("lock", LOCK_EXAMPLE, held, output_flag="")
     # The rest counts hits, and depends little on a quiet machine.
     command = f'{SCRIPT} tests/network/scenarios.py --traces "$KVKEEP_TRACES" pooling'
     yield Part("pooling", command, pooling, quick="chat 3", is_offline=False)

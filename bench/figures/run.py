@@ -10,14 +10,13 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from . import results
-from .parts import LOCK_EXAMPLE, PEERS_VENV, SCRIPT, Part
+from .parts import PEERS_VENV, SCRIPT, Part
 from .results import BenchError, Result, Samples
 
 NO_TELEMETRY = {"DO_NOT_TRACK": "1", "VLLM_NO_USAGE_STATS": "1", "LMCACHE_TRACK_USAGE": "false"}
 INSTALLS = {
     "kvkeep-bench device": "command -v fio || ops/deps/install fio",
     "kvkeep-bench peers": "command -v redis-server || ops/deps/install redis-server",
-    LOCK_EXAMPLE: "ops/deps/with-rocksdb cargo release-build -p kvkeep-store --example directory_lock",
     # Mooncake's wheel lacks some of its libraries.
     PEERS_VENV: f"ops/deps/venv {PEERS_VENV} bench/peers/requirements.txt && "
     f"({PEERS_VENV}/bin/python -c 'import mooncake.store' || ops/deps/install libcurl4 libibverbs1 libnuma1)",
@@ -88,9 +87,7 @@ class Run:
         output.unlink(missing_ok=True)
         began = time.monotonic()
         load = os.getloadavg()[0]
-        self._shell(
-            f"{command} {part.output_flag} {output.relative_to(self._root)}", log, offline() if part.is_offline else []
-        )
+        self._shell(f"{command} --json {output.relative_to(self._root)}", log, offline() if part.is_offline else [])
         seconds = round(time.monotonic() - began)
         return {"command": command, "seconds": seconds, "load_before": round(load, 1), "samples": samples(part, output)}
 

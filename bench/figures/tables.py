@@ -176,18 +176,6 @@ def encryption() -> Iterator[Row]:
         yield Row(label, "encryption", _ratio, f"{call}, encrypted", f"{call}, plain", draw=_ratio_bar)
 
 
-def lock() -> Iterator[Row]:
-    def show(samples: Samples, case: str, held: str, limit: str, form: str) -> str:
-        figures = samples[case]
-        return form.format(median(figures[f"held_us_per_{held}"]), median(figures[f"saturates_at_{limit}_per_s"]))
-
-    transfer = "gb", "gb", "{:,.0f} µs per GB; **{:,.0f} GB/s**"
-    lookup = "lookup", "lookups", "{:,.0f} µs each; **{:,.0f} a second**"
-    for load in ("put", "get from DRAM", "get from NVMe", "80 % gets", "lookup", "lookup with lease"):
-        for case in (f"{load}, 1 rank", f"{load}, 8 ranks"):
-            yield Row(case, "lock", show, case, *(lookup if "lookup" in load else transfer))
-
-
 def cluster() -> Iterator[Row]:
     label = "a get through another node, against one over TCP from the holder"
     yield Row(label, "cluster", _ratio, "get on node 2 from node 1", "get over TCP, node 1")
@@ -242,7 +230,6 @@ TABLES = {
     nvme: "against fio",
     codecs: "compression / encoding / decoding",
     encryption: "against no encryption",
-    lock: "time held; computed limit",
     cluster: "three nodes",
     pooling: "token hits against one large server",
     eviction: HITS,

@@ -1,4 +1,4 @@
-"""--max-buffered-bytes limits the real process. bench_memory.py runs all loads with all stores."""
+"""--max-buffered-bytes limits the real process."""
 
 import pytest
 from databases import Sqlite

@@ -1,4 +1,4 @@
-"""The verdict "load or compute" with asynchronous scheduling. bench_identity.py measures the estimate of a real engine."""
+"""The verdict "load or compute" with asynchronous scheduling."""
 
 import busy_engine
 import pytest

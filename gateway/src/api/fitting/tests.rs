@@ -108,8 +108,10 @@ fn the_turn_shrinks_no_further_than_to_its_last_question() {
 
 #[test]
 fn a_compaction_spares_the_whole_turn_first_and_then_its_last_part() {
-    // The conversation, the number of items in its turn, and `summary_end` and `turn_items` of each attempt.
-    let cases: &[(&str, usize, &[(usize, usize)])] = &[
+    // `summary_end` and `turn_items` of each attempt.
+    type Attempts = &'static [(usize, usize)];
+    // The conversation, the number of items in its turn, and the attempts.
+    let cases: &[(&str, usize, Attempts)] = &[
         ("SUAU", 1, &[(3, 1)]),
         ("SUAUU", 2, &[(3, 2), (4, 1)]),
         ("SUCR", 1, &[(2, 1), (4, 0)]),

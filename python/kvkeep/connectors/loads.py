@@ -76,7 +76,7 @@ class Loads:
         """`compute_seconds`: for the tokens between two positions. `may_split`: every beginning of a prefix is usable."""
         self._block = tokens_per_block
         self._compute_seconds = compute_seconds
-        self._may_split = may_split
+        self.may_split = may_split
         self._speeds = [_TierSpeed() for _ in _TIERS]
         self._running: dict[str, _Running] = {}
         self._step = _IDLE_STEP
@@ -95,7 +95,7 @@ class Loads:
         # Waiting delays only this request, whereas computing delays the running ones and those whose loads end meanwhile.
         ending = sum(end < fastest for end in accumulate(load.expected for load in self._running.values()))
         queue /= 1 + self._requests + ending
-        ends = {count, *(tiers.find(tier) for tier in _TIERS if self._may_split)}
+        ends = {count, *(tiers.find(tier) for tier in _TIERS if self.may_split)}
         best = 0
         for end in sorted(ends - {-1, 0}):
             # A load ends with a step. One step is not held against it, because computing would delay all other requests.
@@ -110,7 +110,7 @@ class Loads:
         for tier, speed in enumerate(self._speeds):
             if speed.per_block and now - speed.measured_at > _FRESH and (at := tiers.find(tier, chosen)) >= 0:
                 enough = at + math.ceil(_MIN_MEASURED / speed.per_block)
-                return min(enough, len(tiers)) if self._may_split else len(tiers)
+                return min(enough, len(tiers)) if self.may_split else len(tiers)
         return chosen
 
     def is_loading(self, first_key: bytes) -> bool:

@@ -18,6 +18,7 @@ from vllm.logger import init_logger
 import kvkeep
 
 from ..binding import Binding
+from ..disk import DiskQueue
 from ..idle_sessions import Recalls
 from .metrics import Stats
 
@@ -39,6 +40,7 @@ REFRESH = 15.0
 _QUEUE = 0
 _LOST = ("unreachable", "restart")
 """Miss reasons of an unreachable server."""
+_UNANSWERED = ("unreachable", "late", "throttled")
 
 
 def worth_waiting(tokens: int, us_per_token: float | None, max_seconds: float) -> float:
@@ -108,6 +110,7 @@ class Lookups:
         """Results that came too late, and that the server does not know of yet."""
         self._reported_us = 0
         self._recalls = Recalls()
+        self.disk = DiskQueue()
         self._repeats: dict[str, tuple[float, Callable[[], int | None]]] = {}
         """When each request was last looked up, the oldest first, and how to ask again."""
         self._may_wait = FIRST_WAIT
@@ -243,6 +246,8 @@ class Lookups:
         for done in completions:
             request_id, asked_at = self._asked.pop(done.ticket, (None, 0.0))
             prefix = done.lookup_results[0] if done.lookup_results else None
+            if prefix is not None and prefix.error is None and prefix.reason not in _UNANSWERED:
+                self.disk.report(asked_at, prefix.nvme_wait_seconds)
             if prefix is not None and prefix.lease is not None:
                 self._namespace.keep_renewed(prefix.lease)
             pending = self._pending.get(request_id)

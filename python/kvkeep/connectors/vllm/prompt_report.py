@@ -21,6 +21,8 @@ class PromptReport:
     """The blocks in vLLM's own cache. None until the request is scheduled."""
     requested: int = 0
     """The block at which its load ends."""
+    is_disk_busy: bool = False
+    """Why the stored blocks after that were computed."""
 
     def note(self, prefix: kvkeep.CachedPrefix) -> None:
         if self.prefix is None or prefix.prefix_blocks > self.prefix.prefix_blocks:
@@ -34,4 +36,6 @@ class PromptReport:
         prefix = self.prefix if isinstance(self.prefix, kvkeep.CachedPrefix) else None
         requested = 0 if valid is None else self.requested
         loaded = min(requested, valid or 0)
-        namespace.report_prompt(prefix, blocks=self.blocks, own=self.own, requested=requested, loaded=loaded)
+        namespace.report_prompt(
+            prefix, blocks=self.blocks, own=self.own, requested=requested, loaded=loaded, disk_busy=self.is_disk_busy
+        )

@@ -39,6 +39,10 @@ class RequestState:
     """The tier of each block of that load."""
     hit_tokens: int = 0
     is_advised_to_compute: bool = False
+    is_disk_busy: bool = False
+    """It computes stored blocks, because the server's disk would take too long."""
+    disk_seconds: float = 0.0
+    """For how long its load will occupy the server's disk."""
     is_looked_up: bool = False
     report: PromptReport | None = None
     """None before its first lookup, and once it is sent."""

@@ -24,6 +24,7 @@ from ..speed import Speed
 from .adapters import Adapters
 from .announcer import Announcer
 from .checkpoints import ComingStates
+from .disk_loads import DiskLoads
 from .engine import Engine
 from .handover import Handovers
 from .layout import Shape
@@ -32,6 +33,7 @@ from .lookups import Found, Lookups, answer_within, worth_waiting
 from .messages import Load, Step, WorkerReport
 from .metrics import Stats
 from .options import Options
+from .prefetches import Prefetches
 from .probe import Probe
 from .prompt_report import PromptReport
 from .provenance import Provenance
@@ -47,8 +49,8 @@ from .workers import Workers
 
 log = logging.getLogger("vllm.kvkeep")
 
-QUEUES = 2
-"""One for lookups, and one for handovers."""
+QUEUES = 3
+"""For lookups, handovers and prefetches."""
 _AHEAD = 256
 """So many waiting requests are looked up before vLLM asks for them. The others follow as the queue advances."""
 _ASKING_SECONDS = 0.002
@@ -105,6 +107,8 @@ class SchedulerSide:
         self._probe = Probe(engine, binding, shape.aligned_to, options.tolerance, options.max_lookup_seconds, self.stats.count)
         self._sharing = Sharing(adapters, self._probe, options.max_lookup_seconds, self.stats.count, self._forget_loads)
         self._keys = RequestKeys(shape, self._sharing)
+        self._prefetches = Prefetches(binding, self._lookups.disk, options.max_load_seconds)
+        self._disk_loads = DiskLoads(shape, self._keys, self._requests, self._loads, self._lookups.disk, self._prefetches, self._compute_seconds)
         provenance = Provenance(engine if options.save else None, options.trusted_connectors)
         provenance.watch(lambda connector: connector._kv_transfer_config is vllm_config.kv_transfer_config)
         self._saver = Saver(shape, self._keys, self._saves, self._handovers, provenance, binding, self.stats)
@@ -184,6 +188,7 @@ class SchedulerSide:
         first_new = {group.number: state.local_tokens // group.block_tokens for group in self._shape.groups}
         self._reused.update(*(table[first_new.get(number, 0) :] for number, table in enumerate(ids)))
         self._unasked.pop(request.request_id, None)
+        self._prefetches.forget(request.request_id)
         is_loaded = external_tokens > 0 and state.load_from is not None
         if not state.is_counted:
             state.is_counted = True
@@ -192,9 +197,12 @@ class SchedulerSide:
             self.stats.count("loads", int(is_loaded))
             if state.report is not None:
                 state.report.own = state.local_tokens // self._shape.tokens_per_block
+                state.report.is_disk_busy = state.is_disk_busy
         self._coming.add(state)
         if is_loaded:
             self._loading.add(request.request_id)
+            if state.disk_seconds:
+                self._lookups.disk.add(time.monotonic(), state.disk_seconds)
             first, allocated = state.load_from, (state.local_tokens + external_tokens) // self._shape.tokens_per_block
             tiers = state.load_tiers[: allocated - first]
             if state.report is not None:
@@ -253,6 +261,7 @@ class SchedulerSide:
         self._ask_ahead()
         self._asking = 0.0
         self._lookups.after_step(step.idle)
+        self._prefetches.after_step()
         self._handovers.after_step(step.idle)
         self._probe.after_step(step.idle)
         return step
@@ -281,6 +290,7 @@ class SchedulerSide:
             return None
         self._unasked.pop(request.request_id, None)
         self._lookups.forget(request.request_id)
+        self._prefetches.forget(request.request_id)
         self._report(state)
         self._handovers.end(request.request_id)
         if self._saves_rest:
@@ -317,6 +327,7 @@ class SchedulerSide:
         self._step.fail_loads = True
         for request_id in self._requests:
             self._lookups.forget(request_id)
+            self._prefetches.forget(request_id)
 
     def has_work(self) -> bool:
         """Returns whether vLLM should continue to run steps without requests, so that the workers can report their saves."""
@@ -324,6 +335,7 @@ class SchedulerSide:
 
     def bind_pool(self, pool) -> None:
         self._saves.bind(pool)
+        self._disk_loads.cache_tokens = pool.num_gpu_blocks * self._shape.tokens_per_block // len(self._shape.lanes)
         if self._saves_rest and self._shape.windows:
             size = self._shape.tokens_per_block
             overhang = 1 + max(-tokens % size if tokens > size else 0 for tokens in self._shape.windows.values())
@@ -401,6 +413,7 @@ class SchedulerSide:
         tokens = max(0, end - state.local_tokens)
         state.saved, state.known_at = max(state.saved if state.is_counted else 0, prefix.prefix_blocks), found.asked_at
         state.hit_tokens, state.is_advised_to_compute = tokens, False
+        state.is_disk_busy = False
         state.with_state = max(state.with_state, prefix.prefix_blocks)
         state.with_window = max(state.with_window if state.is_counted else 0, prefix.prefix_blocks)
         if tokens < max(self._options.min_load_tokens, 1):
@@ -412,9 +425,11 @@ class SchedulerSide:
         if self._loads.is_loading(self._keys.between(state, first, first + 1)):
             # vLLM's own cache is about to have these blocks.
             return None, False
-        tiers = prefix.tiers[first:last].ljust(last - first, b"\0")
-        if not self._must_load(state):
-            end = (first + self._loads.choose(first, tiers, time.monotonic())) * per_block
+        tiers = self._disk_loads.choose(state, prefix, first, last, self._must_load(state))
+        if tiers is None:
+            return None, False
+        if len(tiers) < last - first:
+            end = (first + len(tiers)) * per_block
             tokens = end - end % self._shape.aligned_to - state.local_tokens
         if tokens < max(self._options.min_load_tokens, 1):
             state.is_advised_to_compute = True

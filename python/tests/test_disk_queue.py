@@ -1,0 +1,71 @@
+"""The rule by which an engine computes what it would wait for, on a model of one disk."""
+
+from random import Random
+
+import pytest
+from kvkeep.connectors.disk import DiskQueue
+
+READING = 0.06
+COMPUTING = 0.2
+
+
+@pytest.mark.parametrize(
+    ("wait", "prefills", "is_alone", "waits"),
+    [
+        (0.33, 0, False, True),
+        (0.35, 0, False, False),
+        (0.35, 0.1, False, True),
+        (0.13, 0, True, True),
+        (0.15, 0, True, False),
+    ],
+)
+def test_the_wait_is_weighed_against_computing_behind_the_queued_prefills(wait, prefills, is_alone, waits):
+    disk = DiskQueue()
+    disk.report(asked_at=10, wait=wait)
+    assert disk.is_worth_waiting(10, READING, COMPUTING, prefills, is_alone) == waits
+
+
+def test_own_reads_count_once_and_old_reports_run_out():
+    disk = DiskQueue()
+    disk.report(asked_at=10, wait=2)
+    disk.add(now=11, seconds=4)
+    assert disk.wait(11) == 5
+    disk.report(asked_at=10.5, wait=2.5)
+    assert disk.wait(11) == 6, "this report was asked for before the read began"
+    disk.report(asked_at=12, wait=5)
+    assert disk.wait(12) == 5
+    disk.report(asked_at=11.5, wait=100)
+    assert [disk.wait(now) for now in (12, 16, 30)] == [5, 1, 0]
+
+
+@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("overload", [2, 4])
+@pytest.mark.parametrize("step", [0.01, 0.2])
+def test_eight_engines_keep_an_overloaded_disk_busy_and_its_queue_steady(seed, overload, step):
+    """Each engine acts on a lookup up to a step after the server has answered it."""
+    random = Random(seed)
+    engines = [DiskQueue() for _ in range(8)]
+    events = []
+    now = 0.0
+    for request in range(4000):
+        now += random.expovariate(overload / READING)
+        events += [(now, "lookup", request), (now + random.uniform(0, step), "decision", request)]
+    free_at = 0.0
+    busy = 0.0
+    answers = {}
+    backlogs = []
+    for at, what, request in sorted(events):
+        disk = engines[request % 8]
+        if what == "lookup":
+            answers[request] = (at, max(0, free_at - at))
+            continue
+        disk.report(*answers[request])
+        if disk.is_worth_waiting(at, READING, COMPUTING, prefills=0, is_alone=False):
+            disk.add(at, READING)
+            free_at = max(free_at, at) + READING
+            busy += READING
+        backlogs.append(free_at - at)
+    assert busy / free_at > 0.98
+    # A report is up to a step old, and misses the reads that the other engines have begun since.
+    unseen = (1 + overload) * step + 4 * READING
+    assert max(backlogs) < 2 * COMPUTING + unseen

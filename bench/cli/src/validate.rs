@@ -15,6 +15,7 @@ use clap::Args;
 use kvkeep_client::{Call, Client, ClientConfig, OnUnreachable, convert};
 use kvkeep_core::Tier;
 use kvkeep_core::size::ByteSize;
+use kvkeep_planner::plan::disk_rule::EngineState;
 use kvkeep_planner::plan::hits::{RequestHits, TokenSource, TraceHits};
 use kvkeep_planner::plan::journal::Journal;
 use kvkeep_planner::plan::settings::{Setting, Setup};
@@ -374,9 +375,8 @@ impl ModelledEngines {
             (found[number].engine, loads[number]) = (engine, load);
             found[number].tokens[TokenSource::Dram as usize..].copy_from_slice(&tokens.map(|tokens| tokens as u32));
         }
-        let ttft = timing::percentiles(
-            engine::serve(&self.trace, &found, &self.setup, |number, now, _| now + loads[number]).ttft,
-        );
+        let mut measured = MeasuredLoads { found: &found, seconds: loads };
+        let ttft = timing::percentiles(engine::serve(&self.trace, &found, &self.setup, &mut measured).ttft);
         let load = timing::percentiles(served.iter().map(|request| request.load).collect());
         let time = |name, predicted, measured| Compared { name, unit: Unit::Seconds, predicted, measured };
         let numbers = vec![
@@ -419,5 +419,21 @@ impl ModelledEngines {
             settings.extend((median > 0.0).then(|| format!("{}={:.0}MB/s", setting.name(), median / 1e6)));
         }
         settings
+    }
+}
+
+/// Gives the planner's engines the loads of a replay, by the number of their request.
+struct MeasuredLoads<'a> {
+    found: &'a [RequestHits],
+    seconds: Vec<f64>,
+}
+
+impl engine::Store for MeasuredLoads<'_> {
+    fn prepare(&mut self, number: usize, now: f64, _: EngineState) -> (RequestHits, f64) {
+        (self.found[number], now)
+    }
+
+    fn load(&mut self, number: usize, now: f64, _: f64) -> f64 {
+        now + self.seconds[number]
     }
 }

@@ -2,12 +2,13 @@
 //!
 //! A step computes one token of each running answer, and as many prompt tokens as its budget allows. It is scheduled when the step
 //! before it begins, so whatever arrives or finishes loading later waits for both. A request begins to load once the KV cache has room
-//! for it.
+//! for it. Before that, [`super::disk_rule`] decides about its tokens on NVMe.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 
-use super::hits::RequestHits;
+use super::disk_rule::EngineState;
+use super::hits::{RequestHits, TokenSource};
 use super::settings::{Setting, Setup};
 use crate::trace::prepared::Prepared;
 
@@ -41,14 +42,18 @@ pub struct EngineTimes {
     pub full: f64,
 }
 
-/// Serves the requests after the warm-up. `load` gets the number of a request, the time, and that at which the submitted steps end.
-/// It returns when the request is loaded.
-pub fn serve(
-    trace: &Prepared,
-    hits: &[RequestHits],
-    setup: &Setup,
-    mut load: impl FnMut(usize, f64, f64) -> f64,
-) -> EngineTimes {
+/// The nodes, as the engines see them. A request is known by its number.
+pub trait Store {
+    /// Decides about the tokens of a request that are only on NVMe, and may begin to read them. Returns the sources of its tokens after
+    /// that, and when it may be admitted.
+    fn prepare(&mut self, number: usize, now: f64, engine: EngineState) -> (RequestHits, f64);
+
+    /// Returns when a request is loaded. `steps_end`: when the steps end that its engine has submitted.
+    fn load(&mut self, number: usize, now: f64, steps_end: f64) -> f64;
+}
+
+/// Serves the requests after the warm-up.
+pub fn serve(trace: &Prepared, hits: &[RequestHits], setup: &Setup, store: &mut impl Store) -> EngineTimes {
     let mut engines = vec![Engine::default(); setup[Setting::Engines] as usize];
     let mut times = EngineTimes::default();
     for (number, hits) in hits.iter().enumerate().skip(first_counted(trace, setup)) {
@@ -59,6 +64,7 @@ pub fn serve(
             arrival: request.at_ms as f64 / 1000.0,
             due: 0.0,
             loads: hits.loads(),
+            is_prepared: hits.tokens[TokenSource::Nvme as usize] == 0,
             prompt,
             computed: hits.tokens.iter().sum::<u32>().min(prompt - 1),
             total: prompt + request.info.output_tokens.clamp(1, MAX_OUTPUT_TOKENS) - 1,
@@ -70,7 +76,7 @@ pub fn serve(
         let engine = &mut engines[number];
         let now = f64::from_bits(now);
         engine.receive(now, trace, setup[Setting::EngineClients] as usize);
-        let is_full = engine.admit(now, trace, setup, &mut load);
+        let is_full = engine.admit(now, trace, setup, store);
         let next = engine.step(now, setup, &mut times);
         if next.is_finite() {
             times.full += if is_full { next - now } else { 0.0 };
@@ -84,9 +90,11 @@ pub fn serve(
 struct Job {
     number: usize,
     arrival: f64,
-    /// When its load ends or, once all its tokens are scheduled, its last step.
+    /// When its prefetch or its load ends or, once all its tokens are scheduled, its last step.
     due: f64,
     loads: bool,
+    /// Nothing is left to decide about its tokens on NVMe.
+    is_prepared: bool,
     prompt: u32,
     /// Tokens that are cached or scheduled.
     computed: u32,
@@ -105,6 +113,8 @@ impl Job {
 struct Engine {
     coming: VecDeque<Job>,
     waiting: VecDeque<Job>,
+    /// They return to the front of `waiting` in this order.
+    prefetching: VecDeque<Job>,
     running: Vec<Job>,
     /// Different tokens of the running requests.
     held_tokens: i64,
@@ -127,6 +137,28 @@ impl Engine {
         i64::from(job.total) - trace.tokens(request, common.min(full_blocks)) as i64
     }
 
+    /// Returns the requests that have arrived and not finished.
+    fn jobs(&self) -> impl Iterator<Item = &Job> {
+        self.running.iter().chain(&self.prefetching).chain(&self.waiting)
+    }
+
+    /// `room`: the tokens that fit into the KV cache.
+    fn state(&self, setup: &Setup, room: f64) -> EngineState {
+        let begun = self.running.iter().filter(|job| job.computed < job.prompt);
+        let is_alone = self.jobs().nth(1).is_none();
+        let mut wanted_tokens = 0.0;
+        let is_scarce = self.jobs().any(|job| {
+            wanted_tokens += f64::from(job.prompt);
+            wanted_tokens > room
+        });
+        EngineState {
+            prefills: begun.map(|job| prefill_seconds(setup, job.prompt, job.computed)).sum(),
+            is_alone,
+            // A single request always gets room.
+            is_scarce: room > 0.0 && is_scarce && !is_alone,
+        }
+    }
+
     /// Removes the finished requests, and queues those that have arrived.
     fn receive(&mut self, now: f64, trace: &Prepared, clients: usize) {
         while let Some(at) = self.running.iter().position(|job| job.computed == job.total && job.due <= now) {
@@ -136,10 +168,13 @@ impl Engine {
         while let Some(job) = self.coming.pop_front_if(|job| clients == 0 && job.arrival <= now) {
             self.waiting.push_back(job);
         }
-        while self.running.len() + self.waiting.len() < clients {
+        while let Some(at) = self.prefetching.iter().rposition(|job| job.due <= now) {
+            self.waiting.extend(self.prefetching.remove(at));
+            self.waiting.rotate_right(1);
+        }
+        while self.jobs().count() < clients {
             let session = |job: &Job| trace.requests[job.number].session;
-            let is_free =
-                |job: &Job| self.running.iter().chain(&self.waiting).all(|open| session(open) != session(job));
+            let is_free = |job: &Job| self.jobs().all(|open| session(open) != session(job));
             let next = self.coming.iter().take(MAX_RUNNING).position(is_free);
             let Some(job) = next.and_then(|at| self.coming.remove(at)) else { break };
             self.waiting.push_back(Job { arrival: now, ..job });
@@ -147,17 +182,20 @@ impl Engine {
     }
 
     /// Starts waiting requests while the next step has room for them. Returns whether the KV cache has none.
-    fn admit(
-        &mut self,
-        now: f64,
-        trace: &Prepared,
-        setup: &Setup,
-        load: &mut impl FnMut(usize, f64, f64) -> f64,
-    ) -> bool {
+    fn admit(&mut self, now: f64, trace: &Prepared, setup: &Setup, store: &mut impl Store) -> bool {
         let room = (setup[Setting::EngineCache] - setup[Setting::GpuTier]) / setup[Setting::TokenBytes];
         while self.running.iter().map(|job| f64::from(job.wanted(now))).sum::<f64>() < setup[Setting::EngineBatch]
             && let Some(&job) = self.waiting.front()
         {
+            if !job.is_prepared {
+                let (hits, due) = store.prepare(job.number, now, self.state(setup, room));
+                let computed = hits.tokens.iter().sum::<u32>().min(job.prompt - 1);
+                self.waiting[0] = Job { due, computed, loads: hits.loads(), is_prepared: true, ..job };
+                if due > now {
+                    self.prefetching.extend(self.waiting.pop_front());
+                }
+                continue;
+            }
             let held = self.held_tokens + self.own_tokens(&job, trace);
             // A cache of 0 only says that the engine has no hits of its own.
             if room > 0.0 && held as f64 > room && !self.running.is_empty() || self.running.len() == MAX_RUNNING {
@@ -167,7 +205,7 @@ impl Engine {
             self.waiting.pop_front();
             let has_step = self.running.iter().any(|job| job.wanted(now) > 0);
             let steps_end = self.busy_until.max(now) + if has_step { setup[Setting::EngineStep] } else { 0.0 };
-            let loaded = load(job.number, now, steps_end);
+            let loaded = store.load(job.number, now, steps_end);
             // A lookup alone is answered while the step is scheduled, but a hit can be on blocks that are still being loaded.
             let last = (job.computed / trace.tokens_per_part).checked_sub(1);
             let id = |job: &Job| trace.requests[job.number].blocks.get(last? as usize);
@@ -185,7 +223,8 @@ impl Engine {
     fn step(&mut self, now: f64, setup: &Setup, times: &mut EngineTimes) -> f64 {
         use Setting::*;
         let arrival = self.coming.front().filter(|_| setup[EngineClients] == 0.0).map(|job| job.arrival);
-        let changes = self.running.iter().map(|job| job.due).filter(|due| *due > now).chain(arrival);
+        let dues = self.running.iter().chain(&self.prefetching).map(|job| job.due);
+        let changes = dues.filter(|due| *due > now).chain(arrival);
         let next_change = changes.fold(f64::INFINITY, f64::min);
         let mut budget = setup[EngineBatch] as u32;
         let mut seconds = setup[EngineStep];

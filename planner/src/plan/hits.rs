@@ -125,6 +125,13 @@ pub struct RequestHits {
 }
 
 impl RequestHits {
+    /// Returns the sources if the engine computes the tokens on NVMe, and so those of other nodes, which follow them.
+    pub fn without_nvme(mut self) -> Self {
+        self.tokens[TokenSource::Nvme as usize..].fill(0);
+        self.holder_nvme_tokens = 0;
+        self
+    }
+
     /// Whether any token comes from outside of the GPUs.
     pub fn loads(&self) -> bool {
         self.tokens[TokenSource::Dram as usize..].iter().any(|tokens| *tokens > 0)

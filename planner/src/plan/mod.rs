@@ -18,6 +18,7 @@ pub mod charts;
 pub mod conversations;
 mod countdown;
 mod daily_users;
+pub mod disk_rule;
 pub mod engine;
 mod engine_lru;
 pub mod figures;
@@ -101,7 +102,7 @@ impl SetupArgs {
         if let Some(Model { origin, assumptions, .. }) = &model {
             ensure!(
                 setup.has(Setting::ActiveParameters),
-                "{origin}: {} Add --set model.active_parameters=8B, with the number of your model (docs/operation/sizing.md)",
+                "{origin}: {} Add --set model.active_parameters=8B, with the number of your model (docs/reference/planning-settings.md)",
                 assumptions.last().map_or("", String::as_str)
             );
         }

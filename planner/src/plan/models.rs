@@ -38,7 +38,7 @@ const VARIANTS: &[&str] = &[
 ];
 /// The last sentence of each error.
 const OTHER_WAYS: &str = "--model takes a config.json, its folder, OWNER/NAME on the hub, or a name from `kvkeep plan --list`. You \
-                          can also set the numbers (docs/operation/sizing.md): --set model.token_bytes=128KiB --set model.active_parameters=8B";
+                          can also set the numbers (docs/reference/planning-settings.md): --set model.token_bytes=128KiB --set model.active_parameters=8B";
 
 /// A row of `models.toml`.
 #[derive(Deserialize)]

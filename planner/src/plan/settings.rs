@@ -107,7 +107,7 @@ settings! {
     NodePrice "node.price" Dollars [0.0, 1e9] [0.001, 20.0] "$0.10/h" Value("0.1") "Price per hour of the processors that one node uses.";
     GpuTier "gpu_tier" Bytes [0.0, ANY] [1e8, 1e14] "20GiB" Value("0") "Part of engine.cache that KVKeep's tier gpu gets instead of the engine.";
     Dram "dram" Bytes [0.0, ANY] [1e8, 1e14] "256GiB" Derived("the best size of the search") "DRAM tier of one node.";
-    DramRead "dram.read" BytesPerSecond [1.0, ANY] [1e8, 2e12] "40GB/s" Value("40GB/s") "Bandwidth at which one node serves its DRAM.";
+    DramRead "dram.read" BytesPerSecond [1.0, ANY] [1e8, 2e12] "40GB/s" Value("120GB/s") "Bandwidth at which one node serves its DRAM. It checksums each byte, so each 10 GB/s need about one core.";
     DramLatency "dram.latency" Seconds [0.0, 3600.0] [0.0, 0.05] "1ms" Value("1ms") "Time for a lookup and the start of a get.";
     DramPrice "dram.price" Dollars [0.0, 1e9] [0.01, 20.0] "$0.50/GiB/month" Value("0.5") "Price of one GiB of DRAM per month.";
     Nvme "nvme" Bytes [0.0, ANY] [1e8, 1e16] "7.68TB" Derived("the best size of the search") "NVMe tier of one node. 0: there is none.";

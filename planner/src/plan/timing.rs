@@ -5,12 +5,14 @@
 //! ```
 //!
 //! The memory, the disks and the network of a node, and the link to the GPUs of an engine are queues. Each serves one
-//! request at a time, at its full speed. An [`engine`] computes other requests while one loads.
+//! request at a time, at its full speed. An [`engine`] computes other requests while one loads. If the disks are busy or the engine is
+//! full, the read from NVMe comes before the room in the engine, or the engine computes these tokens.
 
 use std::collections::HashMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::disk_rule::{DiskChoice, DiskHit, EngineState};
 use super::engine;
 use super::hits::{RequestHits, SOURCES, TokenSource, TraceHits, stored_token_bytes};
 use super::settings::{Setting, Setup};
@@ -96,6 +98,25 @@ struct NodeQueues {
     receiving: WorkQueue,
 }
 
+impl NodeQueues {
+    /// Adds a read and a later write, which take the disks these seconds. Returns the time until the read is done, and that for which it
+    /// occupies the disks.
+    fn read(&mut self, at: f64, reading: f64, writing: f64) -> [f64; 2] {
+        // Writes use the idle time of the disks, and otherwise half of their time.
+        let left = (self.unwritten - (at - self.disks.0).max(0.0)).max(0.0);
+        let written = left.min(reading);
+        self.unwritten = left - written + writing;
+        self.disks.0 = self.disks.0.max(at);
+        [self.disks.add(at, reading + written), reading + written]
+    }
+}
+
+/// Returns the bytes that a request loads for each of its tokens.
+fn bytes_per_token(setup: &Setup, hits: &RequestHits) -> f64 {
+    let loaded: u32 = hits.tokens[TokenSource::Dram as usize..].iter().sum();
+    setup[Setting::TokenBytes] + setup[Setting::CheckpointBytes] / f64::from(loaded).max(setup[Setting::EngineBlock])
+}
+
 /// The queues for loading.
 struct LoadQueues<'a> {
     setup: &'a Setup,
@@ -104,35 +125,34 @@ struct LoadQueues<'a> {
 }
 
 impl LoadQueues<'_> {
-    /// Returns the time that a request needs for loading from DRAM, NVMe and other nodes.
-    fn load(&mut self, at: f64, hits: &RequestHits) -> [f64; 3] {
+    /// Returns the time that a request needs for loading from DRAM, NVMe and other nodes. `is_prefetched`: its node has read the tokens
+    /// from NVMe into DRAM.
+    fn load(&mut self, at: f64, hits: &RequestHits, is_prefetched: bool) -> [f64; 3] {
         use Setting::*;
         let setup = self.setup;
         if setup[Dram] + setup[Nvme] == 0.0 {
             return [0.0; 3];
         }
-        let tokens = [TokenSource::Dram, TokenSource::Nvme, TokenSource::Remote]
-            .map(|source| f64::from(hits.tokens[source as usize]));
-        let per_token = setup[TokenBytes] + setup[CheckpointBytes] / tokens.iter().sum::<f64>().max(setup[EngineBlock]);
-        let [dram, nvme, remote] = tokens.map(|tokens| tokens * per_token);
+        let per_token = bytes_per_token(setup, hits);
+        let [mut dram, mut nvme, remote] = [TokenSource::Dram, TokenSource::Nvme, TokenSource::Remote]
+            .map(|source| f64::from(hits.tokens[source as usize]) * per_token);
+        if is_prefetched {
+            dram += std::mem::take(&mut nvme);
+        }
         let disk = setup[NvmeRead] * setup[CodecRatio];
         // The other node sends blocks while it reads the next ones.
         let holder = &mut self.nodes[hits.holder];
         let read_there = holder.disks.add(at, f64::from(hits.holder_nvme_tokens) * per_token / disk);
         let sent = holder.sending.add(at, remote / setup[LinkRate]).max(read_there);
         let own = hits.engine % self.nodes.len();
-        let NodeQueues { memory, disks, receiving, unwritten, .. } = &mut self.nodes[own];
-        // Writes use the idle time of the disks, and otherwise half of their time.
-        let left = (*unwritten - (at - disks.0).max(0.0)).max(0.0);
-        let (written, write) =
-            (left.min(nvme / disk), f64::from(hits.written) * stored_token_bytes(setup)[1] / setup[NvmeWrite]);
-        (*unwritten, disks.0) = (left - written + write, disks.0.max(at));
-        let read = nvme / disk + written;
+        let node = &mut self.nodes[own];
+        let writing = f64::from(hits.written) * stored_token_bytes(setup)[1] / setup[NvmeWrite];
+        let [read_here, read] = node.read(at, nvme / disk, writing);
         let latency = |bytes: f64, setting| if bytes > 0.0 { setup[setting] } else { 0.0 };
         let mut times = [
-            setup[DramLatency] + memory.add(at, dram / setup[DramRead]),
-            latency(nvme, NvmeLatency) + disks.add(at, read),
-            latency(remote, LinkLatency) + receiving.add(at, remote / setup[LinkRate]).max(sent),
+            setup[DramLatency] + node.memory.add(at, dram / setup[DramRead]),
+            latency(nvme, NvmeLatency) + read_here,
+            latency(remote, LinkLatency) + node.receiving.add(at, remote / setup[LinkRate]).max(sent),
         ];
         // An engine loads its oldest request first, and copies to the GPUs meanwhile. Any further time counts for DRAM.
         let alone = dram / setup[DramRead] + read + remote / setup[LinkRate];
@@ -143,30 +163,84 @@ impl LoadQueues<'_> {
     }
 }
 
-/// Simulates the queues.
-pub fn simulate(trace: &Prepared, hits: &TraceHits, setup: &Setup) -> SimulationResult {
-    let (nodes, engines) = (setup[Setting::Nodes] as usize, setup[Setting::Engines] as usize);
-    let mut result = SimulationResult { has_evicted: hits.has_evicted, ..SimulationResult::default() };
-    let mut queues =
-        LoadQueues { setup, nodes: vec![Default::default(); nodes], gpu_links: vec![WorkQueue::default(); engines] };
-    let (mut loads, mut received) = (Vec::new(), HashMap::<_, f64>::new());
-    let served = engine::serve(trace, &hits.requests, setup, |number, now, steps_end| {
-        let at = if hits.copies_follow_steps { steps_end } else { now };
-        let (input_tokens, hits) = (trace.requests[number].info.input_tokens, &hits.requests[number]);
+/// The nodes during a simulation, and the sums over the requests that they have served.
+struct Nodes<'a> {
+    trace: &'a Prepared,
+    hits: &'a TraceHits,
+    queues: LoadQueues<'a>,
+    /// The sources of the prepared requests that have not been loaded, and the time of their prefetch, if they have one.
+    prepared: HashMap<usize, (RequestHits, Option<f64>)>,
+    result: SimulationResult,
+    /// The time of each load.
+    loads: Vec<f64>,
+    /// The tokens from other nodes, by node and by period of [`PEAK_MS`].
+    received: HashMap<(usize, u64), f64>,
+}
+
+impl engine::Store for Nodes<'_> {
+    fn prepare(&mut self, number: usize, now: f64, engine: EngineState) -> (RequestHits, f64) {
+        let setup = self.queues.setup;
+        let hits = self.hits.requests[number];
+        let computed = hits.without_nvme();
+        let own = hits.engine % self.queues.nodes.len();
+        let node = &mut self.queues.nodes[own];
+        let bytes = f64::from(hits.tokens[TokenSource::Nvme as usize]) * bytes_per_token(setup, &hits);
+        let hit = DiskHit {
+            wait: (node.disks.0 - now).max(0.0),
+            reading: bytes / (setup[Setting::NvmeRead] * setup[Setting::CodecRatio]),
+            computing: engine::prefill_seconds(setup, hits.tokens.iter().sum(), computed.tokens.iter().sum()),
+        };
+        let (hits, prefetch) = match hit.choice(engine) {
+            DiskChoice::Compute => (computed, None),
+            DiskChoice::Prefetch => (hits, Some(setup[Setting::NvmeLatency] + node.read(now, hit.reading, 0.0)[0])),
+            DiskChoice::Load => (hits, None),
+        };
+        self.prepared.insert(number, (hits, prefetch));
+        (hits, now + prefetch.unwrap_or_default())
+    }
+
+    fn load(&mut self, number: usize, now: f64, steps_end: f64) -> f64 {
+        let at = if self.hits.copies_follow_steps { steps_end } else { now };
+        let input_tokens = self.trace.requests[number].info.input_tokens;
+        let (hits, prefetch) = self.prepared.remove(&number).unwrap_or((self.hits.requests[number], None));
         // A lookup alone delays no token, but the writes of its request count.
-        let times = queues.load(at, hits).map(|time| if hits.loads() { time } else { 0.0 });
+        let times = self.queues.load(at, &hits, prefetch.is_some());
+        let mut times = if hits.loads() { times } else { [0.0; 3] };
+        let loaded_at = at + times.iter().sum::<f64>();
+        times[1] += prefetch.unwrap_or_default();
+        let result = &mut self.result;
         result.requests += 1.0;
         result.input_tokens += f64::from(input_tokens);
         result.tokens.iter_mut().zip(hits.tokens).for_each(|(sum, tokens)| *sum += f64::from(tokens));
         result.remote_nvme_tokens += f64::from(hits.holder_nvme_tokens);
         result.written_tokens += f64::from(hits.written);
         result.load_seconds.iter_mut().zip(times).for_each(|(sum, time)| *sum += time);
-        result.prefill_seconds += engine::prefill_seconds(setup, input_tokens, hits.tokens.iter().sum());
-        *received.entry((hits.engine % nodes, (at * 1000.0) as u64 / PEAK_MS)).or_default() +=
-            f64::from(hits.tokens[TokenSource::Remote as usize]);
-        loads.push(times.iter().sum());
-        at + times.iter().sum::<f64>()
-    });
+        result.prefill_seconds += engine::prefill_seconds(self.queues.setup, input_tokens, hits.tokens.iter().sum());
+        let period = (hits.engine % self.queues.nodes.len(), (at * 1000.0) as u64 / PEAK_MS);
+        *self.received.entry(period).or_default() += f64::from(hits.tokens[TokenSource::Remote as usize]);
+        self.loads.push(times.iter().sum());
+        loaded_at
+    }
+}
+
+/// Simulates the queues.
+pub fn simulate(trace: &Prepared, hits: &TraceHits, setup: &Setup) -> SimulationResult {
+    let queues = LoadQueues {
+        setup,
+        nodes: vec![NodeQueues::default(); setup[Setting::Nodes] as usize],
+        gpu_links: vec![WorkQueue::default(); setup[Setting::Engines] as usize],
+    };
+    let mut nodes = Nodes {
+        trace,
+        hits,
+        queues,
+        prepared: HashMap::new(),
+        result: SimulationResult { has_evicted: hits.has_evicted, ..SimulationResult::default() },
+        loads: Vec::new(),
+        received: HashMap::new(),
+    };
+    let served = engine::serve(trace, &hits.requests, setup, &mut nodes);
+    let Nodes { mut result, loads, received, .. } = nodes;
     let span_ms = trace.span_ms() - trace.requests[engine::first_counted(trace, setup)].at_ms;
     result.seconds = if setup[Setting::EngineClients] > 0.0 { served.end } else { span_ms as f64 / 1000.0 };
     result.peak_remote_tokens = received.into_values().fold(0.0, f64::max);

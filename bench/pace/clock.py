@@ -5,12 +5,15 @@ from __future__ import annotations
 import contextlib
 import heapq
 import itertools
+import math
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from time import monotonic as real_time
 from time import sleep as real_sleep
+from typing import NamedTuple
 
+import greenlet
 import kvkeep
 
 from .machine import Machine
@@ -18,6 +21,11 @@ from .machine import Machine
 
 def _is_engine_thread() -> bool:
     return threading.current_thread() is threading.main_thread()
+
+
+class _Wait(NamedTuple):
+    moment: float
+    is_over: Callable[[], object]
 
 
 class Clock:
@@ -33,6 +41,8 @@ class Clock:
         self._order = itertools.count()
         self._cpu = self._cpu_at_last_wait = 0.0
         self._counts_since: float | None = None
+        self._turns: greenlet.greenlet | None = None
+        """Gives several engines their turns."""
         machine.set_time(real_time())
         self._replace_waits()
 
@@ -44,6 +54,9 @@ class Clock:
     @contextlib.contextmanager
     def counting(self, counts: bool) -> Iterator[None]:
         """Tells the engine's work from that of the simulation."""
+        if not self._charges_cpu:
+            yield
+            return
         counted = self._counts_since is not None
         self._cpu = self.cpu_seconds()
         self._counts_since = time.thread_time() if counts else None
@@ -65,6 +78,9 @@ class Clock:
         self.wait_until(self.now() + seconds)
 
     def wait_until(self, moment: float, is_over: Callable[[], object] = lambda: False) -> None:
+        if self._turns not in (None, greenlet.getcurrent()):
+            self._turns.switch(_Wait(moment, is_over))
+            return
         with self.counting(False):
             host = self._machine.host
             earliest = self.now()
@@ -79,6 +95,30 @@ class Clock:
                 if self.is_paced:
                     real_sleep(max(0, stop + offset - real_time()))
                 self._move_to(stop)
+
+    def together(self, engines: Sequence[Callable[[], object]]) -> Callable[[Callable[[], object]], None]:
+        """From here on, the endless loops of several engines take turns, each until it waits, and waits end with a tick.
+
+        Returns a function that runs them until a condition holds."""
+        host = self._machine.host
+        self._turns = greenlet.getcurrent()
+        loops = [greenlet.greenlet(loop) for loop in engines]
+        waits = [_Wait(host.now, bool) for _ in loops]
+
+        def run_until(is_over: Callable[[], object]) -> None:
+            while True:
+                for number, loop in enumerate(loops):
+                    if waits[number].moment <= host.now or waits[number].is_over():
+                        self._machine.engine = number
+                        waits[number] = loop.switch()
+                if is_over():
+                    return
+                due = min(self._machine.settle(), self._actions[0][0] if self._actions else math.inf)
+                for wait in waits:
+                    due = host.now if wait.is_over() else min(due, wait.moment)
+                self._move_to(max(due, host.now + host.tick))
+
+        return run_until
 
     def _move_to(self, stop: float) -> None:
         while self._actions and self._actions[0][0] <= stop:

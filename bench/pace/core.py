@@ -32,7 +32,6 @@ def preload() -> None:
     # The first would import vLLM in a new process, and the second would turn off what only GPUs have.
     registry._run_in_subprocess = lambda function: function()
     CpuPlatform.check_and_update_config = lambda *_: None
-    gpu.current_stream = lambda number: 0
     for module in ("kvkeep.connectors.vllm.connector", "vllm.v1.core.sched.async_scheduler"):
         importlib.import_module(module)
     with tempfile.TemporaryDirectory() as folder:
@@ -66,6 +65,7 @@ def _config(folder: Path, model: Model, gpu_tokens: int, transfer: dict[str, Any
 def start(rig: Rig, gpu_tokens: int, transfer: dict[str, Any] | None) -> Any:
     gpu._CHUNK_BYTES = (rig.piece_blocks or max(1, _CHUNK_BYTES // rig.model.part_bytes)) * rig.part_bytes
     gpu.STAGING_BYTES = _CHUNKS * gpu._CHUNK_BYTES
+    gpu.current_stream = lambda number: rig.machine.stream()
     core = EngineCore(_config(rig.folder, rig.model, gpu_tokens, transfer), partial(Workers, rig), True)
-    core.model_executor.attach(core.scheduler, checks_bytes=not rig.measures)
+    core.model_executor.attach(core.scheduler, checks_bytes=rig.checks_bytes and not rig.measures)
     return core

@@ -42,6 +42,8 @@ class Engine:
         self.core = core
         self.clock = clock
         self._idle_pause = idle_pause
+        self.idle_share = 0.0
+        """The pause grows to this share of the time for which it has computed nothing, which saves many steps."""
         self.jobs: dict[str, Job] = {}
         """The unfinished ones."""
         self.counters: Counter[str] = Counter()
@@ -79,7 +81,7 @@ class Engine:
         for batch in (batches or {}).values():
             self._receive(batch)
         if not has_computed:
-            self.clock.sleep(self._idle_pause)
+            self.clock.sleep(max(self._idle_pause, self.idle_share * self._idle_seconds))
         self._idle_seconds = 0 if has_computed else self._idle_seconds + self.clock.now() - began
         if self._idle_seconds > MAX_IDLE_SECONDS:
             states = {name: request.status.name for name, request in self.core.scheduler.requests.items()}

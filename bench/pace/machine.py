@@ -50,6 +50,8 @@ class Machine:
         """`scale`: the simulated bytes for which a real one stands. `tick`: the clock's resolution for transfers."""
         self.scale = scale
         self._gpus = gpus
+        self.engine = 0
+        """The number of the engine whose code is running."""
         file = folder / "host"
         file.write_bytes(bytes(_HOST_FILE_BYTES))
         os.environ["PACE_HOST"] = str(file)
@@ -92,9 +94,13 @@ class Machine:
         """Declares memory as a GPU's. A copy from or to it is charged once for each of its `layers`."""
         self._driver.pace_adopt(ctypes.c_size_t(address), ctypes.c_size_t(size), ctypes.c_double(layers))
 
+    def stream(self) -> int:
+        """Returns the handle of the running engine's stream."""
+        return int(self._driver.pace_stream(self.engine))
+
     def compute(self, earliest: float, seconds: float = 0) -> float:
-        """Queues work on the engine's stream, and returns when it ends."""
-        return float(self._driver.pace_compute(ctypes.c_double(earliest), ctypes.c_double(seconds)))
+        """Queues work on the running engine's stream, and returns when it ends."""
+        return float(self._driver.pace_compute(self.engine, ctypes.c_double(earliest), ctypes.c_double(seconds)))
 
     def use_disk(self, way: Way, size: int) -> None:
         """Blocks a background thread while the disk moves these real bytes."""

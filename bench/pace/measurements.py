@@ -24,23 +24,8 @@ from .workloads import Point, Trace, Traffic, text
 def _start(
     model: Model, hardware: Hardware, store: Store, capacity: Capacity, settings: Settings
 ) -> tuple[Rig, Engine]:
-    from . import peers
-
     rig = Rig(model, hardware, measures=True)
-    match store:
-        case Store.NONE:
-            return rig, rig.engine_with(None, capacity.gpu)
-        case Store.FREE:
-            return rig, peers.with_free_store(rig, capacity.gpu)
-        case Store.OFFLOADING:
-            return rig, peers.with_offloading(rig, capacity, settings)
-        case Store.LMCACHE:
-            from .peer_lmcache import with_lmcache
-
-            return rig, with_lmcache(rig, capacity, settings)
-        case Store.KVKEEP:
-            rig.start_server(rig.bytes_of(capacity.dram), rig.bytes_of(capacity.disk))
-            return rig, rig.engine(capacity.gpu)
+    return rig, rig.engines_with(store, capacity, settings)[0]
 
 
 @dataclass(frozen=True)

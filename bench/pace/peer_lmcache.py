@@ -163,21 +163,22 @@ def _serve(rig: Rig, flags: list[str], size: float, ready: Any) -> None:
     threading.Event().wait()
 
 
-def _start_server(rig: Rig, capacity: Capacity, tuned: list[str]) -> int:
+def start_server(rig: Rig, capacity: Capacity, settings: Settings) -> int:
     """Returns its port. The server ends with the case's process group."""
+    tuned = [f"{name}={value}" for name, value in settings.items() if name[0] == "-"]
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port: int = listener.getsockname()[1]
-    flags = ["--host=127.0.0.1", f"--port={port}", "--disable-observability", "--no-l1-use-lazy", *tuned]
-    flags += [f"--l1-size-gb={rig.bytes_of(capacity.dram) / 2**30}", "--eviction-policy=LRU"]
+    flags = ["--host=127.0.0.1", f"--port={port}", "--disable-observability", "--no-l1-use-lazy"]
+    flags += [f"--l1-size-gb={rig.bytes_of(capacity.dram) / 2**30}", "--eviction-policy=LRU", *tuned]
     # Only transfers between servers need the notifier, whose ticks would keep the clock waiting.
-    flags += [f"--max-gpu-workers={rig.model.ranks}", "--periodic-notifier-interval-ms=60000"]
+    flags += [f"--max-gpu-workers={rig.gpus}", "--periodic-notifier-interval-ms=60000"]
     if capacity.disk:
         # The simulated disk gives its whole rate to any number of readers.
         files = {"type": "fs_native", "base_path": str(rig.folder / "files"), "num_workers": 1, "num_read_workers": 0}
         flags.append(f"--l2-adapter={json.dumps(files)}")
     context = multiprocessing.get_context("fork")
     ready = context.Event()
-    size = capacity.dram / Capacity().of(rig.model).dram
+    size = min(1, capacity.dram / Capacity().of(rig.model).dram / rig.engines)
     process = context.Process(target=_serve, args=(rig, flags, size, ready))
     process.start()
     while not ready.wait(1):
@@ -195,9 +196,8 @@ def _restore_names() -> None:
     CachedRequestData.resumed_req_ids = ()
 
 
-def with_lmcache(rig: Rig, capacity: Capacity, settings: Settings) -> Engine:
+def with_lmcache(rig: Rig, capacity: Capacity, settings: Settings, port: int) -> Engine:
     """`settings`: flags of the server, and options of the connector without their prefix."""
-    port = _start_server(rig, capacity, [f"{name}={value}" for name, value in settings.items() if name[0] == "-"])
     options = {name: value for name, value in settings.items() if name[0] != "-"}
     options |= {"server_urls": f"tcp://127.0.0.1:{port}", "mp_transfer_mode": "lmcache_driven"}
     CpuDeviceSpec.event_ipc_backend = Events(rig)

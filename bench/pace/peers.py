@@ -63,24 +63,30 @@ class TimedCopies(OffloadingWorker):
         return True
 
 
+_MOVES = {Way.READ: io._load_block, Way.WRITE: io._store_block}
+
+
 def with_offloading(rig: Rig, capacity: Capacity, settings: stores.Settings) -> Engine:
-    def on_disk(way: Way, move: Callable[..., object]) -> Callable[..., object]:
+    """Each engine has a pool of `capacity.dram`, and all share one folder."""
+
+    def on_disk(way: Way) -> Callable[..., object]:
         def timed(path: str, memory: memoryview, offset: int, size: int, *more: object) -> object:
             if way is Way.READ or not Path(path).exists():
                 rig.machine.use_disk(way, size)
-            return move(path, memory, offset, size, *more)
+            return _MOVES[way](path, memory, offset, size, *more)
 
         return timed
 
     CPUOffloadingSpec.get_worker = lambda spec, _: TimedCopies(rig, spec.config.parallel.rank)
     io._HAS_FSIO_C = False
-    io._load_block, io._store_block = on_disk(Way.READ, io._load_block), on_disk(Way.WRITE, io._store_block)
+    io._load_block = on_disk(Way.READ)
+    io._store_block = on_disk(Way.WRITE)
     os.environ.update(stores.OFFLOADING_ENVIRONMENT)
     scaled = {name: int(value / rig.machine.scale) for name, value in settings.items() if name.endswith("_bytes")}
     files = rig.folder / "files" if capacity.disk else None
     transfer = stores.offloading(rig.bytes_of(capacity.dram), files, settings | scaled)
     try:
-        return rig.engine_with(transfer | {"engine_id": rig.folder.name}, capacity.gpu)
+        return rig.engine_with(transfer | {"engine_id": f"{rig.folder.name}-{rig.machine.engine}"}, capacity.gpu)
     finally:
         # Only a clean shutdown would delete the pool, which stays mapped.
         for pool in Path("/dev/shm").glob(f"vllm_offload_{rig.folder.name}*"):

@@ -28,6 +28,8 @@ class Model:
     """The attention of the layers, in turn: full, window or latent."""
     is_fp8: bool = False
     """The KV cache has one byte for each value, instead of the two of bf16."""
+    stride: int = 1
+    """A generated token stands for this many, so that long answers need fewer steps."""
 
     HEAD_SIZE = 128
     FLOPS = 600e12
@@ -63,12 +65,15 @@ class Model:
 
     def seconds(self, spans: Iterable[tuple[int, int]]) -> float:
         """Returns the duration of a step that computes these ranges of tokens."""
-        total = self.step_seconds
+        total = 0.0
+        steps = 1
         for start, end in spans:
             flop = 2 * (end**2 - start**2) * self.layers * self.attention_heads * self.HEAD_SIZE
             attention = max(flop / self.FLOPS, end * self.token_bytes / self.MEMORY_RATE)
-            total += (end - start) * self.token_seconds + attention
-        return total
+            repeats = self.stride if end - start == 1 else 1
+            steps = max(steps, repeats)
+            total += repeats * ((end - start) * self.token_seconds + attention)
+        return total + steps * self.step_seconds
 
 
 LLAMA_8B = Model("8B", 1, layers=32, kv_heads=8, step_seconds=4.6e-3, token_seconds=22e-6, attention_heads=32)

@@ -56,6 +56,7 @@ class Worker:
     def __init__(self, rig: Rig, config: Any, rank: int) -> None:
         self._rig = rig
         self.rank = rank
+        self._gpu = rig.machine.engine * rig.model.ranks + rank
         self.model_runner = self
         self.vllm_config = own = copy.copy(config)
         own.parallel_config, own.compilation_config = map(copy.copy, (own.parallel_config, own.compilation_config))
@@ -71,7 +72,7 @@ class Worker:
     def enter(self) -> None:
         """Sets what is global in a worker's own process."""
         kv_transfer_state._KV_CONNECTOR_AGENT = self.connector
-        gpu.number_of = lambda device: self.rank
+        gpu.number_of = lambda device: self._gpu
 
     def get_model(self) -> Any:
         return torch.nn.Identity()

@@ -13,6 +13,7 @@
 namespace {
 
 constexpr int NOT_READY = 600, NOT_SUPPORTED = 801, HOST_MEMORY = 1, MAX_PITCH = 11, INTEGRATED = 18, GPUS = 8;
+constexpr size_t FIRST_ENGINE = 3;
 constexpr int POLLS_BEFORE_PARKING = 3, MAX_WAITS_FOR_POLLERS = 50;
 
 struct Run {
@@ -53,7 +54,9 @@ struct Event {
 
 using Lock = std::unique_lock<std::mutex>;
 std::mutex mutex;
-Stream default_stream;  // shared by all ranks, which compute in lockstep
+// One for each engine, whose ranks compute in lockstep. Its handle is FIRST_ENGINE plus its number. CUDA's default streams
+// have lower handles, and stand for the first engine's.
+Stream engine_streams[GPUS];
 std::multimap<double, std::vector<Run>> copies;
 std::map<const char *, Allocation, std::greater<>> device_memory;
 double locked_until;  // page-locking holds a lock that all ranks need to submit work
@@ -64,7 +67,11 @@ long completions;
 thread_local int vain_polls;
 Threads engine, server;
 
-Stream &stream_of(Stream *handle) { return size_t(handle) <= 2 ? default_stream : *handle; }
+bool is_of_engine(Stream *handle) { return size_t(handle) < FIRST_ENGINE + GPUS; }
+
+Stream &stream_of(Stream *handle) {
+  return is_of_engine(handle) ? engine_streams[std::max(size_t(handle), FIRST_ENGINE) - FIRST_ENGINE] : *handle;
+}
 
 // 0: host memory.
 double layers_at(const char *at) {
@@ -145,10 +152,13 @@ void pace_adopt(const char *at, size_t size, double layers) {
   device_memory[at] = {size, layers};
 }
 
-// Queues work on the default stream, and returns when it ends.
-double pace_compute(double from, double seconds) {
+size_t pace_stream(int engine) { return FIRST_ENGINE + engine; }
+
+// Queues work on an engine's stream, and returns when it ends.
+double pace_compute(int engine, double from, double seconds) {
   Lock lock(mutex);
-  return default_stream.free_at = std::max({default_stream.free_at, from, locked_until}) + seconds;
+  Stream &stream = engine_streams[engine];
+  return stream.free_at = std::max({stream.free_at, from, locked_until}) + seconds;
 }
 
 void pace_set_time(double time) {
@@ -201,7 +211,7 @@ int cuEventQuery(Event *event) {
 
 int cuEventRecord(Event *event, Stream *handle) {
   Lock lock(mutex);
-  *event = {flush(stream_of(handle)), &stream_of(handle) == &default_stream ? 0 : gettid()};
+  *event = {flush(stream_of(handle)), is_of_engine(handle) ? 0 : gettid()};
   return 0;
 }
 

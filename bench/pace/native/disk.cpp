@@ -1,5 +1,7 @@
 // Preloaded into kvkeepd, whose direct I/O then takes the time of the simulated disk. It needs --no-io-uring.
+#include <dlfcn.h>
 #include <sys/uio.h>
+#include <time.h>
 
 #include "host.h"
 
@@ -27,3 +29,12 @@ INTERPOSE(READ, void, pread, preadv, preadv2)
 INTERPOSE(READ, void, pread64, preadv64, preadv64v2)
 INTERPOSE(WRITE, const void, pwrite, pwritev, pwritev2)
 INTERPOSE(WRITE, const void, pwrite64, pwritev64, pwritev64v2)
+
+// The server times its disk with the raw clock, and nothing else.
+extern "C" int clock_gettime(clockid_t clock, timespec *time) {
+  static const auto real = reinterpret_cast<decltype(clock_gettime) *>(dlsym(RTLD_NEXT, "clock_gettime"));
+  if (clock != CLOCK_MONOTONIC_RAW) return real(clock, time);
+  const double now = host().now;
+  *time = {time_t(now), long((now - time_t(now)) * 1e9)};
+  return 0;
+}

@@ -37,7 +37,7 @@ struct Host {
   struct Sleeper {
     Number until;  // 0: the entry is unused
     std::atomic<unsigned> wakes;
-  } sleepers[256];
+  } sleepers[1024];
 
   // Returns when the first free core has handled these bytes.
   double process(Way way, size_t size) {

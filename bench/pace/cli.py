@@ -29,7 +29,7 @@ StartCases = Callable[[int, Sequence[str]], Cases]
 FAILED = "a case has failed"
 
 
-def _positive(word: str) -> int:
+def positive(word: str) -> int:
     if not word.isdecimal() or not int(word):
         raise argparse.ArgumentTypeError(f"{word} is not a positive whole number")
     return int(word)
@@ -44,16 +44,17 @@ def _parser() -> argparse.ArgumentParser:
         "--quick", action="store_true", help="8B, documents, one seed, 12 requests and 2 tries, without the longest hit"
     )
     add("--divide", type=int, choices=(1, 2, 4, 8), default=8, help="divisor of GPU cache, DRAM and disk [default: 8]")
-    add("--requests", type=_positive, help=f"for each number of clients [default: {REQUESTS}]")
-    add("--tries", type=_positive, help=f"of each hit [default: {TRIES}]")
-    add("--seeds", type=_positive, help=f"of each workload [default: {SEEDS}]")
+    add("--requests", type=positive, help=f"for each number of clients [default: {REQUESTS}]")
+    add("--tries", type=positive, help=f"of each hit [default: {TRIES}]")
+    add("--seeds", type=positive, help=f"of each workload [default: {SEEDS}]")
     add(
         "--keep",
         type=Path,
         metavar="FOLDER",
         help="keep the cases of a partial run there, and reuse those that it holds",
     )
-    add("--jobs", type=_positive, default=1, help="cases at a time [default: 1]")
+    add("--jobs", type=positive, default=1, help="cases at a time [default: 1]")
+    add("--busy", action="store_true", help="run although other programs use the processors, and publish nothing")
     add("--plan", action="store_true", help="simulate nothing, and compare `kvkeep plan` with the recorded run")
     return parser
 
@@ -125,7 +126,7 @@ def _run(given: argparse.Namespace, start_cases: StartCases, is_whole: bool) -> 
     cases = start_cases(given.jobs, ("pace.peers", "pace.peer_lmcache"))
     with (
         tempfile.TemporaryDirectory() as scratch,
-        contextlib.closing(Journal(cases, kept or Path(scratch), given.jobs)) as journal,
+        contextlib.closing(Journal(cases, kept or Path(scratch), given.jobs, not given.busy)) as journal,
     ):
         result = _simulate(given, journal)
     if any(row["result"] == FAILED for model in result["models"] for row in model["targets"]):

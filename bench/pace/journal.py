@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import pickle
 import sys
@@ -12,15 +13,17 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from .cases import Cases
+from .other_load import on_idle_machine
 
 T = TypeVar("T")
 
 
 class Journal:
-    def __init__(self, cases: Cases, folder: Path, jobs: int) -> None:
+    def __init__(self, cases: Cases, folder: Path, jobs: int, needs_idle_machine: bool = False) -> None:
         folder.mkdir(parents=True, exist_ok=True)
         self._cases = cases
         self._folder = folder
+        self._guard = on_idle_machine if needs_idle_machine else contextlib.nullcontext
         self._threads = ThreadPoolExecutor(jobs)
         self._started: dict[Path, Future[Any]] = {}
 
@@ -32,7 +35,8 @@ class Journal:
             if not file.exists():
                 began = time.monotonic()
                 draft = file.with_suffix(".draft")
-                draft.write_bytes(pickle.dumps(self._cases.start(case, *arguments).result()))
+                with self._guard():
+                    draft.write_bytes(pickle.dumps(self._cases.start(case, *arguments).result()))
                 draft.replace(file)
                 print(f"{time.monotonic() - began:4.0f} s  {name}", file=sys.stderr)
             return pickle.loads(file.read_bytes())

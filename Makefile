@@ -243,7 +243,7 @@ soak: build debug ## Repeat the crash tests with new seeds, and check that memor
 	@ops/dev/soak-cluster $(MINUTES) & cluster=$$!; status=0; ops/dev/soak $(MINUTES) || status=1; wait $$cluster && exit $$status
 
 # Published figures come from the code that `make dist` ships, on any number of processors.
-bench bench-archive bench-pace bench-idle: export CARGO_PROFILE_RELEASE_CODEGEN_UNITS := 1
+bench bench-archive bench-pace bench-host bench-idle: export CARGO_PROFILE_RELEASE_CODEGEN_UNITS := 1
 
 .PHONY: bench-archive
 bench-archive: build ## Measure the archive with a real S3 server (installs MinIO)
@@ -252,6 +252,10 @@ bench-archive: build ## Measure the archive with a real S3 server (installs MinI
 .PHONY: bench-pace
 bench-pace: build ## Compare KVKeep with other stores in vLLM on a simulated H100 (installs 7 GB)
 	@$(SCRIPT) bench/engines/bench_pace.py $(ARGS)
+
+.PHONY: bench-host
+bench-host: build ## The same on a simulated host whose eight engines share one disk (needs KVKEEP_TRACES, installs 7 GB)
+	@$(SCRIPT) bench/engines/bench_host.py $(ARGS)
 
 .PHONY: bench-idle
 bench-idle: build ## Measure a node with a million idle sessions in a real S3 server (installs MinIO, takes an hour, and three files for each session)

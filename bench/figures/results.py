@@ -1,4 +1,4 @@
-"""The files in bench/results: one of `make bench` for each processor, and one of `make bench-pace`."""
+"""The files in bench/results: one of `make bench` for each processor, and one each of `make bench-pace` and `make bench-host`."""
 
 import json
 import os
@@ -12,6 +12,7 @@ from typing import Any
 ROOT = Path(__file__).resolve().parents[2]
 FOLDER = "bench/results"
 SIMULATED = "simulated-h100"
+HOST = "simulated-host"
 IMAGES = "docs/images"
 CHART = f"{IMAGES}/first-token.svg"
 
@@ -76,4 +77,4 @@ def write(file: Path, result: Result) -> None:
 
 
 def measured(root: Path) -> list[Result]:
-    return [read(file) for file in sorted((root / FOLDER).glob("*.json")) if file.stem != SIMULATED]
+    return [read(file) for file in sorted((root / FOLDER).glob("*.json")) if file.stem not in (SIMULATED, HOST)]

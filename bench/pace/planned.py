@@ -33,7 +33,7 @@ def plan(rows: list[dict[str, Any]], settings: Mapping[str, object], *flags: str
     return {figure["name"]: figure["value"] for figure in json.loads(done.stdout)["figures"]}
 
 
-def _settings(model: Model, hardware: Hardware, capacity: Capacity) -> dict[str, object]:
+def settings_for(model: Model, hardware: Hardware, capacity: Capacity) -> dict[str, object]:
     token_bytes = model.token_bytes * model.ranks
     attention_seconds = 4 * model.layers * model.attention_heads * model.HEAD_SIZE / model.FLOPS
     return {
@@ -48,7 +48,6 @@ def _settings(model: Model, hardware: Hardware, capacity: Capacity) -> dict[str,
         "engine.step": model.step_seconds,
         "engine.cache": capacity.gpu * token_bytes,
         "dram": capacity.dram * token_bytes,
-        "dram.read": hardware.to_gpu * model.ranks,
         "nvme": capacity.disk * token_bytes,
         "nvme.read": hardware.disk_read,
         "nvme.write": hardware.disk_write,
@@ -68,7 +67,7 @@ def _plans(model: Model, trace: Trace, working_set: float) -> Iterator[dict[str,
             if trace.grows:
                 contexts[number] = prompt + [ANSWER] * tokens
         load = {"engine.clients": clients, "warmup": 1 - (REQUESTS - 0.5) / len(rows)}
-        yield plan(rows, _settings(model, Hardware(), capacity) | load)
+        yield plan(rows, settings_for(model, Hardware(), capacity) | load)
 
 
 def differences(result: results.Result) -> Iterator[Difference]:

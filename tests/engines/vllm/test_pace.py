@@ -9,20 +9,27 @@ import ctypes
 import functools
 import math
 import os
+import signal
+import subprocess
+import time
 from dataclasses import replace
 from random import Random
 
 import pace_rig
 import pytest
+from figures.results import BenchError
 from pace import measurements, published
 from pace.cases import CaseFailed
+from pace.host import Host
+from pace.host_traffic import Documents
 from pace.journal import Journal
 from pace.machine import Way
 from pace.rig import Rig
+from pace.router import Router
 from pace.specs import ANSWER, LLAMA_8B, LLAMA_70B, Capacity, Hardware
-from pace.stores import PEERS, wait_for_saves
+from pace.stores import PEERS, Store, wait_for_saves
 from pace.workloads import Trace, text
-from testbed import seeds
+from testbed import eventually, seeds
 
 new_text = functools.partial(text, Random(0))
 
@@ -130,7 +137,6 @@ def test_prompts_are_saved_although_each_takes_the_blocks_of_the_one_before():
 
 @forked
 def test_four_ranks_load_from_a_disk_that_is_faster_than_computing():
-    """The server measures its disk in real time, so disk and GPU are several times slower than real ones."""
     model = replace(LLAMA_70B, token_seconds=405e-6)
     rig = start(model, disk_bytes=512 << 20, hardware=Hardware(disk_read=2.8e9), piece_blocks=32)
     prompts = [new_text(4097) for _ in range(3)]
@@ -144,6 +150,90 @@ def test_four_ranks_load_from_a_disk_that_is_faster_than_computing():
     check_end(engine, jobs)
     assert rig.machine.moved(Way.READ) > 0
     expect(engine, "loaded tokens", cached(engine, jobs), [4096] * 3)
+
+
+def start_with_disk(count, gpu_tokens, **options):
+    """Returns a rig whose server has measured its disk, an engine that has timed a prompt, and prompts that are only on
+    the disk. It reads a prompt in half the time that the engine needs to compute it."""
+    rig = start(disk_bytes=512 << 20, hardware=Hardware(disk_read=10e9), piece_blocks=32, tick=0.002)
+    prompts = [new_text(4097) for _ in range(count + 2)]
+    store(rig.engine(20_000, durability="durable"), prompts)
+    rig.server.lose_memory()
+    rig.restart_server()
+    engine = rig.engine(gpu_tokens, **options)
+    for prompt in (new_text(4097), *prompts[:2]):
+        engine.answer(prompt)
+    engine.forget()
+    return rig, engine, prompts[2:]
+
+
+@forked
+def test_an_engine_computes_what_a_busy_disk_would_deliver_too_late_and_status_says_so():
+    rig, engine, prompts = start_with_disk(12, 80_000)
+    jobs = engine.answer(*prompts)
+    check_end(engine, jobs)
+    loaded = cached(engine, jobs)
+    assert set(loaded) == {0, 4096} and loaded.count(4096) >= 6, loaded
+    computed = 4096 * loaded.count(0)
+    eventually(lambda: rig.server.ctl("status")["benefit"]["missed"].get("disk_busy") == computed)
+
+
+@forked
+def test_a_read_from_the_disk_holds_no_blocks_of_a_full_engine():
+    rig, engine, prompts = start_with_disk(4, 10_000, always_load=True)
+    read = rig.machine.moved(Way.READ)
+    one = rig.bytes_of(4096) * rig.machine.scale
+    jobs = [engine.add(prompt) for prompt in prompts]
+    engine.run_until(lambda: engine.used_blocks)
+    assert rig.machine.moved(Way.READ) - read >= 0.95 * one
+    check_end(engine, jobs)
+    expect(engine, "loaded tokens", cached(engine, jobs), [4096] * 4)
+    assert rig.machine.moved(Way.READ) - read == pytest.approx(4 * one, rel=0.05), "each block is read once"
+
+
+@pytest.mark.parametrize("fault", ["kill", "pause"])
+@forked
+def test_requests_that_wait_for_the_disk_are_answered_without_the_server(fault):
+    rig, engine, prompts = start_with_disk(4, 10_000, always_load=True, max_load_seconds=0.5)
+    read = rig.machine.moved(Way.READ)
+    jobs = [engine.add(prompt) for prompt in prompts]
+    engine.run_until(lambda: rig.machine.moved(Way.READ) > read)
+    getattr(rig.server, fault)()
+    rig.clock.is_paced = True
+    engine.abort(jobs[0])
+    engine.run_until(lambda: not engine.jobs)
+    if fault == "pause":
+        rig.server.resume()
+    check_end(engine, jobs)
+
+
+@pytest.mark.parametrize("seed", seeds(2))
+@forked
+def test_the_engines_of_a_host_answer_from_right_bytes_while_they_share_a_busy_disk(seed):
+    rig = Rig(LLAMA_8B, Hardware(disk_read=8e9), tick=0.01, piece_blocks=128, engines=4)
+    engines = rig.engines_with(Store.KVKEEP, Capacity(12_000, 1 << 17, 1 << 22), {})
+    host = Host(rig, engines, Router("least-loaded"))
+    turns = Documents(1 << 18, answer_tokens=4, chunks=(4, 8)).draw(seed, 120)
+    host.warm_up(turns.warm_up, 8)
+    host.saturate(turns.timed, 60, 120)
+    host.drain()
+    for engine in engines:
+        expect(engine, "wrong bytes", engine.core.model_executor.contents.wrong, [])
+        expect(engine, "blocks in use", engine.used_blocks, 0)
+        assert engine.counters["loads"] and not engine.counters["errors"], engine.counters
+    assert rig.machine.moved(Way.READ) > 0
+    eventually(lambda: rig.server.ctl("status")["benefit"]["missed"].get("disk_busy"))
+
+
+def test_a_case_on_a_busy_machine_is_refused_and_not_kept(tmp_path):
+    # A child of this process would count as part of the run.
+    started = subprocess.check_output("timeout 60 yes >/dev/null 2>&1 & echo $!", shell=True)
+    try:
+        with pytest.raises(BenchError, match="other programs have used"):
+            Journal(cases(), tmp_path, 1, needs_idle_machine=True).start("a", time.sleep, 2).result()
+    finally:
+        os.kill(int(started), signal.SIGTERM)
+    assert not [file for file in tmp_path.iterdir() if not file.suffix]
 
 
 @forked

@@ -2,6 +2,7 @@
 //! leading instructions.
 //!
 //! A conversation consists of the *leading* instructions, which always stay, the *history*, and the *turn*, which the model is to answer.
+//! An agent's *task* is the user's last message before a run of tool calls. It stays even if the beginning of that run is left out.
 //! Only the engine knows what fits, so the gateway tries ever shorter prompts, until one fits and leaves *room* for the answer:
 //!
 //! 1. Shorten the history. If the request has a `compact_threshold`, a summary replaces it (*compaction*). Otherwise the items before a
@@ -11,6 +12,9 @@
 //! 3. Give up the room for the answer, and then the abridged texts.
 //! 4. If the turn has several parts, treat its beginning as history, and start again.
 //!
+//! This file compacts only if a prompt does not fit. The threshold itself is checked in `draft.rs`, which adds a summary after an answer
+//! if the prompt and that answer together have reached it.
+//!
 //! Here an agent sends the result of a call, and truncation makes these attempts (`#` whole, `~` abridged, `.` a placeholder):
 //!
 //! ```text
@@ -19,10 +23,12 @@
 //! cut 0            #        #      #        #      #        #      #        #
 //! cut 3            #                        #      #        #      #        #
 //! cut 5            #                                        #      #        #
-//! cut 6            #                                        #      #        #    the task stays, and no cut passes the call
+//! cut 6            #                                        #      #        #    the same prompt, since item 5 is the task
 //! abridged         #                                        ~      ~        #    first with room, then without
 //! bare             #                                        .      .        #
 //! ```
+//!
+//! Cut 6 is the last one, because the turn needs its call.
 //!
 //! The pure functions at the top of this file choose the attempts, and [`Fitter`] makes them. Invariants:
 //!
@@ -370,7 +376,8 @@ impl Fitter<'_> {
         })
     }
 
-    /// A prompt with another beginning has another KV cache, and therefore gets another session of the store.
+    /// A prompt with another beginning has another KV cache, and therefore gets another session of the store. The lineage offers two
+    /// in advance, because only the attempts show which is needed: one for the history as it was, and one for a shortened history.
     fn switch_session(&mut self) {
         if let Some([_, session]) = &self.lineage.sessions {
             self.chat_client.turn.session = Some(session.clone());

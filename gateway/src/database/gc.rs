@@ -16,6 +16,10 @@
 //! 3. B is deleted: its final gap                             B goes, which makes the gaps of A due again, and then A goes
 //! ```
 //!
+//! Many clients resend a history without the model's reasoning, and a branch that continues it must not bring that back. So if the resent
+//! reasoning differs, `Bookmark::adopt` sets `reasoning_from` to the history's length, and `Thread::inherit` records it for the branch,
+//! which inherits no reasoning before that ordinal. This file raises it for a deleted branch whose own branches need less.
+//!
 //! A gap is *due* while it may have rows to remove: when it is new, and again whenever a branch of its thread goes or needs less.
 //! [`step`] takes the due gaps one by one, removes their rows, and *settles* them, after which they are forgotten or rest. It works in
 //! transactions that are small enough for the space that is reserved on a full disk, and between which other writers get their turn. The
@@ -25,7 +29,8 @@
 //!
 //! - No row that a branch inherits is removed, and a gap stays as long as it has rows to hide.
 //! - A thread outlives its branches, even if it is deleted. What a branch inherits from its grandparent is thus kept for its parent.
-//! - A transaction handles at most [`BATCH_ROWS`] items, responses and gaps.
+//! - A transaction removes or settles at most [`BATCH_ROWS`] items, responses and gaps. That limit does not cover the two statements with
+//!   which settling a final gap deletes all gaps of its thread, and makes all those of the parent due.
 
 use super::scope::Scope;
 use super::transaction::Tx;
@@ -159,7 +164,8 @@ fn step(tx: &Tx<'_>) -> Result<bool> {
         }
         rows_left = progress.rows_left;
     }
-    // Rows share their texts. Free those that have lost their last use, and remove some of the freed ones.
+    // Rows share their texts. `collect` frees those that have lost their last use, which in PostgreSQL deletes them. In SQLite it queues
+    // them, and `reclaim::step` zeroes and deletes only as many as fit into one transaction on a full disk.
     texts::collect(tx)?;
     let has_more_freed_texts = reclaim::step(tx)?;
     Ok(has_more_freed_texts || rows_left == 0)

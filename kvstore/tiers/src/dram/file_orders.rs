@@ -1,5 +1,8 @@
 //! How a tenant gets its next file of the arena, and how large that file is.
 //!
+//! A *part* is the share of a block that one group of layers on one rank stores, and a *slot* is the place for one part in a file. A
+//! tenant's *domain* consists of all its files and slots.
+//!
 //! Clients map whole files, so tenants cannot share one, and whatever a tenant leaves unused in its files is lost to the others. Files
 //! therefore grow with their tenant. A *large* tenant, which holds about one *full* file's worth of memory or more, takes *spare* files,
 //! which have the full size and are prepared in advance. A *small* one *orders* a smaller file and waits until it is created, unless a
@@ -85,7 +88,7 @@ impl Claims {
         self.orders.iter().any(|order| order.tenant == tenant)
     }
 
-    /// Claimed bytes that are not part of any file yet.
+    /// Claimed bytes that are not part of any file yet. Callers add them to the state's `file_bytes`, which includes begun orders.
     pub(super) fn waiting_bytes(&self, now: Instant) -> u64 {
         let ordered = self.orders.iter().filter(|order| !order.is_begun).map(|order| order.bytes);
         ordered.chain(self.kept.iter().filter(|kept| now < kept.until).map(|kept| kept.bytes)).sum()
@@ -208,6 +211,8 @@ fn may_take_spare(facts: SpareFacts) -> bool {
 }
 
 /// The bytes that belong to no tenant, and are neither ordered nor kept for another tenant.
+///
+/// Begun orders count too, because `assigned_bytes` includes a file only once its tenant has received it.
 pub(super) fn available_bytes(state: &AllocatorState, config: &ArenaConfig, tenant: TenantId, now: Instant) -> u64 {
     let ordered = state.claims.orders.iter().map(|order| order.bytes);
     let kept = state.claims.kept.iter().filter(|kept| kept.tenant != tenant && now < kept.until);
@@ -245,9 +250,11 @@ pub(super) fn order(
     loop {
         let next = NextFile::of(state, config, tenant, units);
         let available = available_bytes(state, config, tenant, now);
+        // The arena has a limited number of indices for files. Any free one will do, so the search begins at 0.
         let can_create_file = !state.is_refused(now) && state.free_index(0).is_some();
         let bytes = if can_create_file { next.bytes_within(available) } else { None };
-        // Removing an empty file costs no parts, so that comes before settling for a reduced file or for none.
+        // Removing an empty file costs no parts, so that comes before settling for a reduced file or for none. The file is another
+        // tenant's, or one of this tenant that is too small for the slot.
         if bytes != Some(next.wanted) && state.retire_empty_file(tenant, units, now) {
             continue;
         }

@@ -321,6 +321,7 @@ impl<'a> ArrivedCall<'a> {
         if let Some(cluster) = &api.cluster
             && !connection.callers.has_accepted()
         {
+            // Has the connections to the other nodes opened in advance, since this tenant's lookups will need them.
             cluster.connections.expect_tenant(tenant);
         }
         connection.accept_call(tenant, identity.role, identity.token.as_ref())?;
@@ -356,7 +357,8 @@ impl<'a> ArrivedCall<'a> {
             if connection.hello().is_none() {
                 connection.callers.note(|seen| {
                     seen.has_named_hello |= style == HelloStyle::Named;
-                    // If only the hello names the tenant, even calls with a token must continue it, or they would act for the wrong one.
+                    // This flag keeps calls with a token from continuing the hello. It stays unset if the hello names a tenant, because
+                    // such calls would then lose that tenant, and act for the one of their token.
                     seen.has_inheriting_hello |= style == HelloStyle::Inheriting && request.tenant.is_empty();
                 });
             }
@@ -365,7 +367,8 @@ impl<'a> ArrivedCall<'a> {
         // Without a tie, the hello fails if later calls would act for another tenant than its reply names.
         let (identity, tenant) = api.check_hello(connection.via, &request).await?;
         let is_overruled = match style {
-            // Such a client cannot use this connection, which is therefore left unauthenticated, and is soon replaced.
+            // Such a client cannot use this connection, so its hello does not authenticate it. Unless another call does, the server
+            // closes it after the timeout for hellos, and the client or its proxy opens a new one.
             HelloStyle::Inheriting => false,
             HelloStyle::Unnamed | HelloStyle::Named => self.client(&identity, &request.tenant).await?.tenant != tenant,
         };

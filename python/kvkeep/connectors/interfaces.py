@@ -104,7 +104,7 @@ WAYS = {
             "vllm.distributed.kv_transfer.kv_connector.v1.base.KVConnectorTransferResults": "finished_recving failed_recving",
             "vllm.distributed.kv_transfer.kv_connector.v1.multi_connector.MultiConnector": "_connectors",
             "vllm.distributed.kv_transfer.kv_connector.v1.multi_connector.MultiKVConnectorMetadata": "metadata",
-            "vllm.v1.core.block_pool.BlockPool": "blocks touch free_blocks",
+            "vllm.v1.core.block_pool.BlockPool": "blocks touch free_blocks num_gpu_blocks",
             "vllm.v1.core.kv_cache_manager.KVCacheBlocks": "get_block_ids blocks",
             "vllm.v1.core.kv_cache_manager.KVCacheManager": "get_blocks coordinator free",
             "vllm.v1.core.kv_cache_coordinator.KVCacheCoordinator": "remove_skipped_blocks",

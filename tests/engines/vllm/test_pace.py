@@ -191,6 +191,17 @@ def test_a_read_from_the_disk_holds_no_blocks_of_a_full_engine():
     assert rig.machine.moved(Way.READ) - read == pytest.approx(4 * one, rel=0.05), "each block is read once"
 
 
+@forked
+def test_many_questions_about_documents_on_the_disk_read_each_once_and_in_their_order():
+    rig, engine, prompts = start_with_disk(6, 6000, always_load=True)
+    read = rig.machine.moved(Way.READ)
+    jobs = engine.answer(*(prompt + new_text(3) for prompt in prompts for _ in range(4)))
+    check_end(engine, jobs)
+    expect(engine, "loaded tokens", cached(engine, jobs), [4096] * 24)
+    assert rig.machine.moved(Way.READ) - read == pytest.approx(6 * rig.bytes_of(4096) * rig.machine.scale, rel=0.05)
+    expect(engine, "order", sorted(jobs[::4], key=lambda job: job.ended), jobs[::4])
+
+
 @pytest.mark.parametrize("fault", ["kill", "pause"])
 @forked
 def test_requests_that_wait_for_the_disk_are_answered_without_the_server(fault):

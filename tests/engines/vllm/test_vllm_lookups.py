@@ -36,6 +36,7 @@ class Namespace:
 
     def answer(self, reason=None, error=None, blocks=0, lease_id=None):
         prefix = SimpleNamespace(prefix_blocks=blocks, reason=reason, error=error, lease_id=lease_id, lease=lease_id)
+        prefix.nvme_wait_seconds = 0.0
         self.done.append(SimpleNamespace(ticket=len(self.calls), lookup_results=[prefix]))
 
 

@@ -2,13 +2,15 @@
 
 A load from NVMe copies each block to the GPU as it arrives, which gives the earliest first token. But it occupies its
 blocks on the GPU for the whole read. While these are scarce, or the disk has a long queue, the request is
-therefore held back until the server has its blocks in DRAM.
+therefore held back until the server has its blocks in DRAM. That needs a model with only full attention, because the
+server would also read all the old windows and states of any other.
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping
+from itertools import accumulate
 
 import kvkeep
 
@@ -49,6 +51,20 @@ class DiskLoads:
         self._compute_seconds = compute_seconds
         self.cache_tokens = 0
         """The size of vLLM's KV cache. 0: unknown."""
+        self._queue: dict[str, None] = {}
+        """The requests that wait for their turn to prefetch, the oldest first."""
+        self._prefills: float | None = None
+        """The seconds for the prompts that the engine has begun, until that changes."""
+
+    def forget(self, request_id: str) -> None:
+        """For a request that vLLM has admitted, or that has ended."""
+        self._prefetches.forget(request_id)
+        self._queue.pop(request_id, None)
+        self._prefills = None
+
+    def after_step(self) -> None:
+        self._prefetches.after_step()
+        self._prefills = None
 
     def choose(
         self, state: RequestState, prefix: kvkeep.CachedPrefix, first: int, end: int, must_load: bool
@@ -57,6 +73,8 @@ class DiskLoads:
         request_id = state.request.request_id
         now = time.monotonic()
         state.disk_seconds = 0.0
+        # A server that has measured its disk knows it better than this engine, whose times include the reads of others.
+        pricing = None if prefix.nvme_read_seconds is None else _AS_IN_DRAM
 
         def worth_loading(tiers: bytes) -> int:
             return len(tiers) if must_load else self._loads.choose(first, tiers, now)
@@ -65,45 +83,61 @@ class DiskLoads:
             if not self._prefetches.has_ended(request_id):
                 return None
             tiers = self._prefetches.update_tiers(request_id, prefix.tiers)[first:end].ljust(end - first, b"\0")
-            return tiers[: worth_loading(tiers.translate(_AS_IN_DRAM))]
+            return tiers[: worth_loading(tiers.translate(pricing))]
+        if request_id in self._queue and request_id != next(iter(self._queue)):
+            return None
+        was_next = request_id in self._queue
+        self._queue.pop(request_id, None)
         tiers = prefix.tiers[first:end].ljust(end - first, b"\0")
-        is_scarce = NVME in tiers and self._are_blocks_scarce()
-        if prefix.nvme_read_seconds is None and not is_scarce:
-            return tiers[: worth_loading(tiers)]
-        # The server knows its disk better than this engine, whose own times include the reads of others.
-        tiers = tiers[: worth_loading(tiers.translate(_AS_IN_DRAM))]
+        tiers = tiers[: worth_loading(tiers.translate(pricing))]
         if NVME not in tiers:
             return tiers
+        kept = tiers.index(NVME) if self._loads.may_split else 0
+        start = first + kept
+        stop = first + len(tiers)
+        if self._prefetches.begins_with(self._keys.between(state, start, start + 1)):
+            # vLLM's own cache is about to have these blocks.
+            return None
         reading = (
             (prefix.nvme_read_seconds or 0.0) * tiers.count(NVME) / prefix.tiers.count(NVME, 0, prefix.prefix_blocks)
         )
-        kept = tiers.index(NVME) if self._loads.may_split else 0
-        if not must_load and not self._is_worth_waiting(now, reading, first + kept, first + len(tiers)):
+        if reading and not must_load and not self._is_worth_waiting(now, reading, start, stop):
             state.is_disk_busy = True
             return tiers[:kept]
-        has_short_wait = self._disk.wait(now) <= _MAX_READS_AHEAD * reading
-        if has_short_wait and not is_scarce and worth_loading(tiers) == len(tiers):
+        if not self._may_prefetch(state):
             state.disk_seconds = reading
             return tiers
-        if self._prefetches.blocks * self._shape.tokens_per_block <= _PREFETCH_SHARE * self.cache_tokens:
-            # Only a model with full attention can use a run of blocks without those before it.
-            start = first + kept if self._loads.may_split else 0
-            stop = first + len(tiers)
-            keys = self._keys.between(state, start, stop)
-            self._prefetches.begin(request_id, keys, start, prefix.tiers[start:stop], reading)
+        has_long_wait = reading > 0 and self._disk.wait(now) > _MAX_READS_AHEAD * reading
+        if not has_long_wait and not self._are_blocks_scarce() and worth_loading(tiers) == len(tiers):
+            state.disk_seconds = reading
+            return tiers
+        has_room = self._prefetches.blocks * self._shape.tokens_per_block <= _PREFETCH_SHARE * self.cache_tokens
+        if has_room and (was_next or not self._queue):
+            self._prefetches.begin(request_id, self._keys.between(state, start, stop), start, tiers[kept:], reading)
+        elif was_next:
+            self._queue = {request_id: None} | self._queue
+        else:
+            self._queue[request_id] = None
         return None
+
+    def _may_prefetch(self, state: RequestState) -> bool:
+        """Another connector may deliver a prompt from a prefill engine, and vLLM would let it wait for this one."""
+        params = state.request.kv_transfer_params
+        return self._loads.may_split and not (isinstance(params, dict) and params.get("do_remote_prefill"))
 
     def _is_worth_waiting(self, now: float, reading: float, first: int, end: int) -> bool:
         size = self._shape.tokens_per_block
         if (computing := self._compute_seconds(first * size, end * size)) is None:
             return True
-        prefills = 0.0
-        for state in self._requests.values():
-            done = state.request.num_computed_tokens
-            if state.is_counted and done < state.request.num_prompt_tokens:
-                prefills += self._compute_seconds(done, state.request.num_prompt_tokens) or 0.0
-        return self._disk.is_worth_waiting(now, reading, computing, prefills, is_alone=len(self._requests) == 1)
+        if self._prefills is None:
+            self._prefills = 0.0
+            for state in self._requests.values():
+                done = state.request.num_computed_tokens
+                if state.is_counted and done < state.request.num_prompt_tokens:
+                    self._prefills += self._compute_seconds(done, state.request.num_prompt_tokens) or 0.0
+        return self._disk.is_worth_waiting(now, reading, computing, self._prefills, is_alone=len(self._requests) == 1)
 
     def _are_blocks_scarce(self) -> bool:
         """Returns whether the KV cache is too small for all requests, unless they share blocks."""
-        return 0 < self.cache_tokens < sum(state.request.num_tokens for state in self._requests.values())
+        wanted = accumulate(state.request.num_tokens for state in self._requests.values())
+        return self.cache_tokens > 0 and any(tokens > self.cache_tokens for tokens in wanted)

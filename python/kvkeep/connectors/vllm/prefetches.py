@@ -65,6 +65,9 @@ class Prefetches:
     def blocks(self) -> int:
         return sum(each.blocks for each in self._prefetches.values())
 
+    def begins_with(self, key: bytes) -> bool:
+        return any(each.keys.startswith(key) for each in self._prefetches.values())
+
     def begin(self, request_id: str, keys: bytes, first: int, tiers: bytes, reading: float) -> None:
         """`tiers`: those of the keys. `reading`: the time that the disk needs for them."""
         now = time.monotonic()

@@ -107,8 +107,8 @@ class SchedulerSide:
         self._probe = Probe(engine, binding, shape.aligned_to, options.tolerance, options.max_lookup_seconds, self.stats.count)
         self._sharing = Sharing(adapters, self._probe, options.max_lookup_seconds, self.stats.count, self._forget_loads)
         self._keys = RequestKeys(shape, self._sharing)
-        self._prefetches = Prefetches(binding, self._lookups.disk, options.max_load_seconds)
-        self._disk_loads = DiskLoads(shape, self._keys, self._requests, self._loads, self._lookups.disk, self._prefetches, self._compute_seconds)
+        prefetches = Prefetches(binding, self._lookups.disk, options.max_load_seconds)
+        self._disk_loads = DiskLoads(shape, self._keys, self._requests, self._loads, self._lookups.disk, prefetches, self._compute_seconds)
         provenance = Provenance(engine if options.save else None, options.trusted_connectors)
         provenance.watch(lambda connector: connector._kv_transfer_config is vllm_config.kv_transfer_config)
         self._saver = Saver(shape, self._keys, self._saves, self._handovers, provenance, binding, self.stats)
@@ -188,7 +188,7 @@ class SchedulerSide:
         first_new = {group.number: state.local_tokens // group.block_tokens for group in self._shape.groups}
         self._reused.update(*(table[first_new.get(number, 0) :] for number, table in enumerate(ids)))
         self._unasked.pop(request.request_id, None)
-        self._prefetches.forget(request.request_id)
+        self._disk_loads.forget(request.request_id)
         is_loaded = external_tokens > 0 and state.load_from is not None
         if not state.is_counted:
             state.is_counted = True
@@ -261,7 +261,7 @@ class SchedulerSide:
         self._ask_ahead()
         self._asking = 0.0
         self._lookups.after_step(step.idle)
-        self._prefetches.after_step()
+        self._disk_loads.after_step()
         self._handovers.after_step(step.idle)
         self._probe.after_step(step.idle)
         return step
@@ -290,7 +290,7 @@ class SchedulerSide:
             return None
         self._unasked.pop(request.request_id, None)
         self._lookups.forget(request.request_id)
-        self._prefetches.forget(request.request_id)
+        self._disk_loads.forget(request.request_id)
         self._report(state)
         self._handovers.end(request.request_id)
         if self._saves_rest:
@@ -327,7 +327,7 @@ class SchedulerSide:
         self._step.fail_loads = True
         for request_id in self._requests:
             self._lookups.forget(request_id)
-            self._prefetches.forget(request_id)
+            self._disk_loads.forget(request_id)
 
     def has_work(self) -> bool:
         """Returns whether vLLM should continue to run steps without requests, so that the workers can report their saves."""

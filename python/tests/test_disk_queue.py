@@ -4,6 +4,7 @@ from random import Random
 
 import pytest
 from kvkeep.connectors.disk import DiskQueue
+from testbed import seeds
 
 READING = 0.06
 COMPUTING = 0.2
@@ -38,7 +39,7 @@ def test_own_reads_count_once_and_old_reports_run_out():
     assert [disk.wait(now) for now in (12, 16, 30)] == [5, 1, 0]
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", seeds(5))
 @pytest.mark.parametrize("overload", [2, 4])
 @pytest.mark.parametrize("step", [0.01, 0.2])
 def test_eight_engines_keep_an_overloaded_disk_busy_and_its_queue_steady(seed, overload, step):
@@ -51,21 +52,19 @@ def test_eight_engines_keep_an_overloaded_disk_busy_and_its_queue_steady(seed, o
         now += random.expovariate(overload / READING)
         events += [(now, "lookup", request), (now + random.uniform(0, step), "decision", request)]
     free_at = 0.0
-    busy = 0.0
+    reads = 0
     answers = {}
-    backlogs = []
     for at, what, request in sorted(events):
         disk = engines[request % 8]
         if what == "lookup":
-            answers[request] = (at, max(0, free_at - at))
+            answers[request] = (at, max(0, free_at - at), reads)
             continue
-        disk.report(*answers[request])
+        asked_at, wait, known_reads = answers[request]
+        disk.report(asked_at, wait)
         if disk.is_worth_waiting(at, READING, COMPUTING, prefills=0, is_alone=False):
             disk.add(at, READING)
             free_at = max(free_at, at) + READING
-            busy += READING
-        backlogs.append(free_at - at)
-    assert busy / free_at > 0.98
-    # A report is up to a step old, and misses the reads that the other engines have begun since.
-    unseen = (1 + overload) * step + 4 * READING
-    assert max(backlogs) < 2 * COMPUTING + unseen
+            unseen = (reads - known_reads) * READING
+            assert free_at - at <= 2 * COMPUTING + unseen + 1e-9, "only reads since the lookup may exceed the limit"
+            reads += 1
+    assert reads * READING / free_at > 0.98, "an oscillating queue would run empty"

@@ -118,9 +118,9 @@ def _simulate(given: argparse.Namespace, journal: Journal) -> results.Result:
     return {"requests": effort.requests, "published": repeated, "models": models}
 
 
-def _run(given: argparse.Namespace, start_cases: StartCases, is_whole: bool) -> int:
-    origin = results.origin(results.ROOT) if is_whole else None
-    kept = results.ROOT / f"target/bench/pace-{origin['commit']}-{results.name_of(origin)}" if origin else given.keep
+@contextlib.contextmanager
+def open_journal(given: argparse.Namespace, start_cases: StartCases, kept: Path | None) -> Iterator[Journal]:
+    """`kept`: the folder for the finished cases. None: they are not kept."""
     if kept:
         print(f"Finished cases are kept in {kept}, so the same command continues this run.", file=sys.stderr)
     cases = start_cases(given.jobs, ("pace.peers", "pace.peer_lmcache"))
@@ -128,6 +128,13 @@ def _run(given: argparse.Namespace, start_cases: StartCases, is_whole: bool) -> 
         tempfile.TemporaryDirectory() as scratch,
         contextlib.closing(Journal(cases, kept or Path(scratch), given.jobs, not given.busy)) as journal,
     ):
+        yield journal
+
+
+def _run(given: argparse.Namespace, start_cases: StartCases, is_whole: bool) -> int:
+    origin = results.origin(results.ROOT) if is_whole else None
+    kept = results.ROOT / f"target/bench/pace-{origin['commit']}-{results.name_of(origin)}" if origin else given.keep
+    with open_journal(given, start_cases, kept) as journal:
         result = _simulate(given, journal)
     if any(row["result"] == FAILED for model in result["models"] for row in model["targets"]):
         return 1

@@ -1,6 +1,6 @@
 """Compares KVKeep with its best peer on a simulated host of eight H100s. docs/benchmarks.md describes the method.
 
-A whole run, with no other flag than --jobs, replaces the host's figures in bench/results, the README and the docs.
+A whole run, with no other flag than --jobs, replaces the host's figures in bench/results.
 After an interruption or a failure, the same command on the same commit runs only the missing cases.
 KVKEEP_TRACES must name the folder of the public traces.
 """
@@ -8,21 +8,19 @@ KVKEEP_TRACES must name the folder of the public traces.
 from __future__ import annotations
 
 import argparse
-import contextlib
 import shutil
 import signal
 import sys
-import tempfile
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from dataclasses import asdict, replace
 from pathlib import Path
 
-from figures import host, pages, results
+from figures import host, results
 
 from . import ceiling, host_planned, host_rows
 from .cases import CaseFailed
-from .cli import StartCases, positive
+from .cli import StartCases, open_journal, positive
 from .host_rows import HARDWARE, Contender, Outcome, Row
 from .journal import Journal
 from .specs import LLAMA_8B, Hardware
@@ -133,17 +131,11 @@ def _simulate(journal: Journal, rows: Sequence[Row]) -> results.Result:
 def _run(given: argparse.Namespace, start_cases: StartCases, rows: Sequence[Row], is_whole: bool) -> None:
     origin = results.origin(results.ROOT) if is_whole else None
     kept = results.ROOT / f"target/bench/host-{origin['commit']}-{results.name_of(origin)}" if origin else given.keep
-    if kept:
-        print(f"Finished cases are kept in {kept}, so the same command continues this run.", file=sys.stderr)
-    cases = start_cases(given.jobs, ("pace.peers", "pace.peer_lmcache"))
-    with (
-        tempfile.TemporaryDirectory() as scratch,
-        contextlib.closing(Journal(cases, kept or Path(scratch), given.jobs, not given.busy)) as journal,
-    ):
+    with open_journal(given, start_cases, kept) as journal:
         result = _simulate(journal, rows)
     if origin:
         origin["command"] = f'make bench-host ARGS="--jobs {given.jobs}"'
-        pages.publish(results.ROOT, results.HOST, origin | result)
+        results.write(results.path(results.ROOT, results.HOST), origin | result)
         shutil.rmtree(kept)
 
 

@@ -17,6 +17,8 @@ BAR_HEIGHT = 12
 ROW_GAP = 14
 TICK_WIDTH = 36
 MAX_TICKS = 7
+WHISKER_REACH = 2
+"""A whisker can extend the axis to this multiple of the longest bar. A longer one is cut, or all bars would look alike."""
 PAPER, INK, FAINT_INK, GRID = "#ffffff", "#1f2328", "#59636e", "#d1d9e0"
 """The chart brings its own background, because an image cannot know whether the page around it is light or dark."""
 GREY, ORANGE, BLUE = "#c4ccd4", "#e08a1e", "#3d7fd6"
@@ -43,6 +45,11 @@ def _bar(x: float, y: float, width: float, color: str, title: str) -> str:
 
 def _whisker(start: float, end: float, y: float) -> str:
     return f'<path d="M{start:.1f} {y - 3:.1f}v6m0 -3H{end:.1f}m0 -3v6" fill="none" stroke="{INK}"/>'
+
+
+def _cut_whisker(start: float, end: float, y: float) -> str:
+    """It ends in an arrow."""
+    return f'<path class="cut" d="M{start:.1f} {y - 3:.1f}v6m0 -3H{end:.1f}m-6 -4l6 4l-6 4" fill="none" stroke="{INK}"/>'
 
 
 def _ticks(largest: float, width: float) -> list[float]:
@@ -117,9 +124,14 @@ class Chart:
         for label in self._labels:
             yield _text(self._left - VALUES_WIDTH, self._middle(label) + 5, label, 'text-anchor="end"')
 
+    def _reach(self, panel: Panel) -> float:
+        """Returns the largest value that the panel's axis must show."""
+        spreads = [bar.values for bars in panel.rows.values() for bar in bars.values()]
+        longest = max([self.baseline, *map(self.average, spreads)])
+        return max([longest, *(most for most in map(max, spreads) if most <= WHISKER_REACH * longest)])
+
     def _panel(self, panel: Panel, left: float, width: float) -> Iterator[str]:
-        values = [value for bars in panel.rows.values() for bar in bars.values() for value in bar.values]
-        ticks = _ticks(max([self.baseline, *values]), width)
+        ticks = _ticks(self._reach(panel), width)
         scale = width / ticks[-1]
         if panel.title:
             yield _text(left, self._top - 10, panel.title, 'font-weight="bold"')
@@ -133,9 +145,9 @@ class Chart:
             x = left + self.baseline * scale
             yield f'<path d="M{x:.1f} {self._top}V{self._bottom}" stroke="{INK}" stroke-dasharray="4 3"/>'
         for label in self._labels:
-            yield from self._row(panel, label, left, scale)
+            yield from self._row(panel, label, left, scale, ticks[-1])
 
-    def _row(self, panel: Panel, label: str, left: float, scale: float) -> Iterator[str]:
+    def _row(self, panel: Panel, label: str, left: float, scale: float, limit: float) -> Iterator[str]:
         bars = panel.rows.get(label, {})
         if not bars:
             yield _text(left + 6, self._middle(label) + 4, "not measured", 'font-size="11"')
@@ -148,6 +160,10 @@ class Chart:
             extremes = f" ({least:.{self.digits}f} to {most:.{self.digits}f})" if len(bar.values) > 1 else ""
             subject = ", ".join(filter(None, (panel.title, label, name)))
             yield _bar(left, y, value * scale, self.series[name], f"{subject}: {shown}{extremes} {self.unit}")
-            if extremes:
+            if most > limit:
+                end = left + limit * scale
+                yield _cut_whisker(left + least * scale, end, y + BAR_HEIGHT / 2)
+                yield _text(end + 4, y + BAR_HEIGHT - 2, f"{most:.{self.digits}f}", 'class="cut" font-size="11"')
+            elif extremes:
                 yield _whisker(left + least * scale, left + most * scale, y + BAR_HEIGHT / 2)
             yield _text(left - 5, y + BAR_HEIGHT - 2, shown, 'class="value" text-anchor="end" font-size="11"')

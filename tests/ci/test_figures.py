@@ -4,10 +4,12 @@ import json
 import re
 import shutil
 import subprocess
+from statistics import median
 from xml.etree import ElementTree
 
 import pytest
-from figures import cli, measured, pages, parts, results, simulated, tables
+from figures import chart, cli, measured, pages, parts, results, simulated, tables
+from figures.curves import Spread
 from testbed import ROOT
 
 
@@ -79,6 +81,18 @@ def test_bars_are_proportional_to_the_mean_of_the_seeds_and_whiskers_to_their_ra
     assert widths["A & B, no reuse, KVKeep: 200 (200 to 200) ms"] == pytest.approx(2 * full, abs=0.2)
     whiskers = [float(end) - float(start) for start, end in re.findall(r'd="M([\d.]+) [^"]*H([\d.]+)', svg)]
     assert whiskers == pytest.approx([0, 0, 0.2 * full, 0, 0], abs=0.2)
+
+
+def test_an_outlier_is_cut_with_its_figure_and_leaves_the_bars_as_long_as_they_were():
+    def drawn(most):
+        rows = {"steady": {"KVKeep": Spread([0.4, 0.5, 1.9])}, "erratic": {"KVKeep": Spread([0.9, 1, most])}}
+        return chart.Chart("", "", "ms", {"KVKeep": chart.BLUE}, [chart.Panel("", rows)], 1, median).svg()
+
+    assert list(bars(drawn(16)).values()) == list(bars(drawn(1.1)).values())
+    arrow, figure = ElementTree.fromstring(drawn(16)).findall("*[@class='cut']")
+    assert float(re.search(r"H([\d.]+)", arrow.get("d"))[1]) == chart.WIDTH - chart.PANEL_GAP
+    assert figure.text == "16.0"
+    assert 'class="cut"' not in drawn(2)
 
 
 def test_the_gain_names_the_worst_seed(small_run):

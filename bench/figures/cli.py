@@ -30,8 +30,9 @@ def _flags(words: Sequence[str], parts: Sequence[Part]) -> argparse.Namespace:
 
 
 def _show(finished: Result) -> None:
+    result = {"parts": finished}
     for rows, title in tables.TABLES.items():
-        lines = [f"  {row.label}: {row.cell({'parts': finished})}" for row in rows() if row.part in finished]
+        lines = [f"  {row.label}: {row.cell(result)}" for row in rows() if row.part in finished and row.applies(result)]
         if lines:
             print("\n".join([title, *lines]).replace("**", ""))
 

@@ -26,7 +26,7 @@ DRAWN_CAPACITIES = (1, 5, 20)
 
 def _of_table(rows: Callable[[], Iterator[Row]], result: Result) -> Chart:
     title, advice = CAPTIONS[rows]
-    bars = {row.label.replace("`", ""): row.bars(result) for row in rows()}
+    bars = {row.label.replace("`", ""): row.bars(result) for row in rows() if row.applies(result)}
     series = dict.fromkeys(name for row in bars.values() for name in row)
     colors = dict(zip(series, (BLUE, ORANGE, GREY), strict=False))
     subtitle = f"{advice} {result.get('processor', tables.UNPUBLISHED)}"

@@ -1,4 +1,4 @@
-"""The tables of `make bench`. Each has all its rows, whatever was measured, and a column for each processor."""
+"""The tables of `make bench`. Each has a column for each processor, and all rows that apply to one, measured or not."""
 
 from collections.abc import Callable, Iterator, Sequence
 from statistics import mean, median
@@ -11,6 +11,7 @@ from .results import FOLDER, Result, Samples, name_of
 OURS = "KVKeep"
 SPEED = "gb_per_s"
 MISSING = "not measured"
+INAPPLICABLE = "does not apply"
 UNPUBLISHED = "No run is published."
 CALLS = ("store", "load")
 CAPACITIES = (1, 2, 5, 10, 20, 50)
@@ -27,15 +28,26 @@ class Row:
         show: Callable[..., str],
         *arguments: object,
         draw: Callable[..., Bars] | None = None,
+        needs: str = "",
     ) -> None:
-        """`show` makes a cell from the part's samples and the `arguments`, and `draw` the bars of a chart."""
+        """`show` makes a cell from the part's samples and the `arguments`, and `draw` the bars of a chart.
+
+        A row that `needs` a case applies only to the processors that can run that case.
+        """
         self.label = label
         self.part = part
         self._show = show
         self._arguments = arguments
         self._draw = draw
+        self._needs = needs
+
+    def applies(self, result: Result) -> bool:
+        samples = result.get("parts", {}).get(self.part, {}).get("samples", {})
+        return not self._needs or self._needs in samples
 
     def cell(self, result: Result) -> str:
+        if not self.applies(result):
+            return INAPPLICABLE
         try:
             return self._show(result["parts"][self.part]["samples"], *self._arguments)
         except KeyError:
@@ -168,7 +180,7 @@ def codecs() -> Iterator[Row]:
 
     for codec in ("bf16x3", "bf16x4", "lz4", "zstd-huf", "int8g"):
         yield Row(f"`{codec}`", "codecs", show, codec, draw=draw)
-    yield Row("`bf16x3` with only AVX2", "codecs", show, "bf16x3", "avx2", draw=draw)
+    yield Row("`bf16x3` with only AVX2", "codecs", show, "bf16x3", "avx2", draw=draw, needs="bf16x3 avx512")
 
 
 def encryption() -> Iterator[Row]:
@@ -270,6 +282,6 @@ def texts(columns: Sequence[Result], quoted: Result) -> dict[str, str]:
     heads = [f"{each['processor']}, at `{each['commit']}`" for each in columns] or ["result"]
     columns = columns or [{}]
     for rows, title in TABLES.items():
-        cells = ([row.label, *map(row.cell, columns)] for row in rows())
+        cells = ([row.label, *map(row.cell, columns)] for row in rows() if any(map(row.applies, columns)))
         found[marker(rows)] = table([title, *heads], cells)
     return found

@@ -128,8 +128,21 @@ def test_a_chart_precedes_its_table_and_shows_the_figures_of_every_row(rows):
     for run in results.measured(ROOT):
         svg = ElementTree.fromstring(measured.charts(run)[name])
         drawn = [text.text for text in svg.findall("{*}text[@class='value']")]
-        cells = [re.split(r" \(|;", row.cell(run))[0].strip("*") for row in rows()]
+        cells = [re.split(r" \(|;", row.cell(run))[0].strip("*") for row in rows() if row.applies(run)]
         assert " / ".join(drawn) == " / ".join(cells)
+
+
+def test_the_row_for_avx2_appears_only_beside_a_codec_with_avx512():
+    def run(*isas):
+        figures = {"ratio": [2], "encode_over_memcpy": [1], "decode_over_memcpy": [1], "attention_error": [0]}
+        samples = {f"bf16x3 {isa}": figures for isa in isas}
+        return recorded() | {"parts": {"codecs": {"samples": samples}}}
+
+    old = run("avx2")
+    new = run("avx2", "avx512")
+    assert "AVX2" not in tables.texts([old], old)["codecs"] + measured.charts(old)["codecs"]
+    assert "with only AVX2 | does not apply | 2.00 / 1.00 / 1.00 |" in tables.texts([old, new], new)["codecs"]
+    assert "with only AVX2" in measured.charts(new)["codecs"]
 
 
 def test_every_part_is_published_and_every_row_is_measured():

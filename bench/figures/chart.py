@@ -22,12 +22,15 @@ WHISKER_REACH = 2
 PAPER, INK, FAINT_INK, GRID = "#ffffff", "#1f2328", "#59636e", "#d1d9e0"
 """The chart brings its own background, because an image cannot know whether the page around it is light or dark."""
 GREY, ORANGE, BLUE = "#c4ccd4", "#e08a1e", "#3d7fd6"
-"""They also differ in brightness, for readers who cannot tell hues apart."""
+"""In every chart, blue is KVKeep, orange a peer, and grey no store or another reference.
+
+They also differ in brightness, for readers who cannot tell hues apart.
+"""
 
 
 @dataclass(frozen=True)
 class Panel:
-    """It has its own scale, which begins at 0."""
+    """Its scale begins at 0."""
 
     title: str
     rows: dict[str, dict[str, Spread]]
@@ -72,6 +75,8 @@ class Chart:
     """It gives a bar its length, and a whisker shows the range of the values."""
     baseline: float = 0
     """A dashed line marks this value, unless it is 0."""
+    has_one_scale: bool = False
+    """Otherwise each panel has its own."""
 
     @property
     def _labels(self) -> list[str]:
@@ -89,7 +94,8 @@ class Chart:
 
     @property
     def _row_height(self) -> int:
-        return max(1, len(self.series)) * BAR_HEIGHT + ROW_GAP
+        counts = (len(bars) for panel in self.panels for bars in panel.rows.values())
+        return max([1, *counts]) * BAR_HEIGHT + ROW_GAP
 
     @property
     def _bottom(self) -> int:
@@ -126,7 +132,8 @@ class Chart:
 
     def _reach(self, panel: Panel) -> float:
         """Returns the largest value that the panel's axis must show."""
-        spreads = [bar.values for bars in panel.rows.values() for bar in bars.values()]
+        panels = self.panels if self.has_one_scale else [panel]
+        spreads = [bar.values for each in panels for bars in each.rows.values() for bar in bars.values()]
         longest = max([self.baseline, *map(self.average, spreads)])
         return max([longest, *(most for most in map(max, spreads) if most <= WHISKER_REACH * longest)])
 

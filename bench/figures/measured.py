@@ -1,12 +1,12 @@
 """The charts of `make bench`. They take their rows from the tables, so that none can leave out a weak result."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from statistics import median
 
 from . import tables
 from .chart import BLUE, GREY, ORANGE, Chart, Panel
 from .results import Result
-from .tables import Row
+from .tables import OURS, Bars, Row
 
 RANGE = "Median and range."
 RATIO = f"{RANGE} Left of the dashed line, KVKeep is slower."
@@ -20,19 +20,34 @@ CAPTIONS = {
     tables.encryption: ("Throughput with encryption, against none", f"{RANGE} Longer is better."),
 }
 """The title of each table's chart, and how to read it."""
+PEER = "peer"
+REFERENCE = "reference"
+COLORS = {OURS: BLUE, PEER: ORANGE, REFERENCE: GREY}
+STORES = {OURS: OURS, "Mooncake": PEER, "Redis": PEER}
+"""The series of a transport, by the store with which its label begins. All other transports are references."""
 POLICIES = {"lru": ORANGE, "sage": BLUE, "belady": GREY}
+"""The peers evict by LRU, and the optimal policy is a reference."""
 DRAWN_CAPACITIES = (1, 5, 20)
+
+
+def _panels(figures: Sequence[str], rows: dict[str, Bars], series_of: Callable[[str], str]) -> list[Panel]:
+    """Gives each figure a panel, because colors only tell the stores apart."""
+
+    def bar(label: str, figure: str) -> Bars:
+        return {series_of(label): rows[label][figure]} if figure in rows[label] else {}
+
+    return [Panel(figure, {label: bar(label, figure) for label in rows}) for figure in figures]
 
 
 def _of_table(rows: Callable[[], Iterator[Row]], result: Result) -> Chart:
     title, advice = CAPTIONS[rows]
     bars = {row.label.replace("`", ""): row.bars(result) for row in rows() if row.applies(result)}
-    series = dict.fromkeys(name for row in bars.values() for name in row)
-    colors = dict(zip(series, (BLUE, ORANGE, GREY), strict=False))
     subtitle = f"{advice} {result.get('processor', tables.UNPUBLISHED)}"
     if rows is tables.transports:
-        return Chart(title, subtitle, "GB/s", colors, [Panel("", bars)], digits=1, average=median)
-    return Chart(title, subtitle, "x", colors, [Panel("", bars)], digits=2, average=median, baseline=1)
+        panels = _panels(tables.DIRECTIONS, bars, lambda label: STORES.get(label.partition(",")[0], REFERENCE))
+        return Chart(title, subtitle, "GB/s", COLORS, panels, digits=1, average=median, has_one_scale=True)
+    panels = _panels(list(tables.CODEC_FIGURES), bars, lambda _: OURS) if rows is tables.codecs else [Panel("", bars)]
+    return Chart(title, subtitle, "x", {OURS: BLUE}, panels, digits=2, average=median, baseline=1, has_one_scale=True)
 
 
 def _eviction(result: Result) -> Chart:

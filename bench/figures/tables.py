@@ -14,6 +14,7 @@ MISSING = "not measured"
 INAPPLICABLE = "does not apply"
 UNPUBLISHED = "No run is published."
 CALLS = ("store", "load")
+DIRECTIONS = ("gets", "puts")
 CAPACITIES = (1, 2, 5, 10, 20, 50)
 CODEC_FIGURES = {"compression": "ratio", "encoding": "encode_over_memcpy", "decoding": "decode_over_memcpy"}
 
@@ -128,23 +129,23 @@ def transports() -> Iterator[Row]:
         return " / ".join(f"{median(samples[case][SPEED]):.1f}" for case in cases)
 
     def draw(samples: Samples, *cases: str) -> Bars:
-        return {call: Spread(samples[case][SPEED]) for call, case in zip(("get", "put"), cases, strict=False)}
+        return {call: Spread(samples[case][SPEED]) for call, case in zip(DIRECTIONS, cases, strict=False)}
 
     def row(label: str, *cases: str) -> Row:
         return Row(label, "transports", show, *cases, draw=draw)
 
     paths = {
         "KVKeep, shared memory": "region_{}",
-        "Mooncake, shared memory": "mooncake_shm_agent {}",
         "KVKeep, TCP": "port_{}",
         "KVKeep, TLS": "port_{}_tls",
+        "Mooncake, shared memory": "mooncake_shm_agent {}",
         "Mooncake, TCP": "mooncake_tcp {}",
     }
-    for blocks, suffix in (("64 blocks", " x64"), ("1 block", "")):
-        for label, path in paths.items():
-            yield row(f"{blocks}: {label}", *(path.format(op) + suffix for op in ("get", "put")))
-    yield row("1 block: Redis, minimal client", "redis get", "redis put")
-    yield row("1 block: get from a minimal server with shared memory", "shm_copy get")
+    for label, path in paths.items():
+        for blocks, suffix in (("64 blocks", " x64"), ("1 block", "")):
+            yield row(f"{label}, {blocks}", *(path.format(op) + suffix for op in ("get", "put")))
+    yield row("Redis, minimal client, 1 block", "redis get", "redis put")
+    yield row("minimal server, shared memory, 1 block", "shm_copy get")
     yield row("`memcpy` on one core", "memcpy")
 
 

@@ -127,9 +127,28 @@ def test_a_chart_precedes_its_table_and_shows_the_figures_of_every_row(rows):
     assert f"](images/{name}.svg)\n\n<!-- generated: {name} -->" in (ROOT / "docs/benchmarks.md").read_text()
     for run in results.measured(ROOT):
         svg = ElementTree.fromstring(measured.charts(run)[name])
-        drawn = [text.text for text in svg.findall("{*}text[@class='value']")]
+        values = svg.findall("{*}text[@class='value']")
+        drawn = [text.text for text in sorted(values, key=lambda text: (float(text.get("y")), float(text.get("x"))))]
         cells = [re.split(r" \(|;", row.cell(run))[0].strip("*") for row in rows() if row.applies(run)]
         assert " / ".join(drawn) == " / ".join(cells)
+
+
+def test_a_color_means_the_same_in_every_chart():
+    meanings = {
+        chart.ORANGE: r"Mooncake|Redis|best peer|lru",
+        chart.GREY: r"memcpy|minimal server|no store|belady",
+    }
+    seen = set()
+    for file, svg in pages.expected(ROOT).items():
+        if file.suffix != ".svg":
+            continue
+        for shape in ElementTree.fromstring(svg).findall("{*}rect[{*}title]"):
+            subject, is_bar, _ = shape[0].text.rpartition(": ")
+            if is_bar:
+                color = next((color for color, names in meanings.items() if re.search(names, subject)), chart.BLUE)
+                assert shape.get("fill") == color, f"{file.name}: {subject}"
+                seen.add(color)
+    assert seen == {chart.BLUE, chart.ORANGE, chart.GREY}
 
 
 def test_the_row_for_avx2_appears_only_beside_a_codec_with_avx512():

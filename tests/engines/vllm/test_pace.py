@@ -152,10 +152,10 @@ def test_four_ranks_load_from_a_disk_that_is_faster_than_computing():
     expect(engine, "loaded tokens", cached(engine, jobs), [4096] * 3)
 
 
-def start_with_disk(count, gpu_tokens, **options):
+def start_with_disk(count, gpu_tokens, model=LLAMA_8B, **options):
     """Returns a rig whose server has measured its disk, an engine that has timed a prompt, and prompts that are only on
     the disk. It reads a prompt in half the time that the engine needs to compute it."""
-    rig = start(disk_bytes=512 << 20, hardware=Hardware(disk_read=10e9), piece_blocks=32, tick=0.002)
+    rig = start(model, disk_bytes=512 << 20, hardware=Hardware(disk_read=10e9), piece_blocks=32, tick=0.002)
     prompts = [new_text(4097) for _ in range(count + 2)]
     store(rig.engine(20_000, durability="durable"), prompts)
     rig.server.lose_memory()
@@ -176,6 +176,18 @@ def test_an_engine_computes_what_a_busy_disk_would_deliver_too_late_and_status_s
     assert set(loaded) == {0, 4096} and loaded.count(4096) >= 6, loaded
     computed = 4096 * loaded.count(0)
     eventually(lambda: rig.server.ctl("status")["benefit"]["missed"].get("disk_busy") == computed)
+
+
+@forked
+def test_an_engine_that_cannot_prefetch_computes_once_its_own_loads_from_the_disk_are_too_slow():
+    """The server sees only the beginning of such loads, so its reports do not show what delays them."""
+    rig, engine, prompts = start_with_disk(6, 80_000, replace(LLAMA_8B, kinds=("full", "window")))
+    slow_down_loads(rig, 5000)
+    jobs = [job for prompt in prompts for job in engine.answer(prompt)]
+    check_end(engine, jobs)
+    loaded = cached(engine, jobs)
+    expect(engine, "loaded tokens", [loaded[0], loaded[-1]], [4096, 0])
+    eventually(lambda: rig.server.ctl("status")["benefit"]["missed"].get("disk_busy"))
 
 
 @forked

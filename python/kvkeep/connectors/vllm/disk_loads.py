@@ -101,14 +101,18 @@ class DiskLoads:
         reading = (
             (prefix.nvme_read_seconds or 0.0) * tiers.count(NVME) / prefix.tiers.count(NVME, 0, prefix.prefix_blocks)
         )
-        if reading and not must_load and not self._is_worth_waiting(now, reading, start, stop):
+        may_prefetch = self._may_prefetch(state)
+        loads_are_slow = worth_loading(tiers) < len(tiers)
+        # Without prefetches the server's reports are too low, and only the time of this engine's loads shows the queue.
+        is_too_slow = (loads_are_slow and not may_prefetch) or not self._is_worth_waiting(now, reading, start, stop)
+        if reading and not must_load and is_too_slow:
             state.is_disk_busy = True
             return tiers[:kept]
-        if not self._may_prefetch(state):
+        if not may_prefetch:
             state.disk_seconds = reading
             return tiers
         has_long_wait = reading > 0 and self._disk.wait(now) > _MAX_READS_AHEAD * reading
-        if not has_long_wait and not self._are_blocks_scarce() and worth_loading(tiers) == len(tiers):
+        if not has_long_wait and not self._are_blocks_scarce() and not loads_are_slow:
             state.disk_seconds = reading
             return tiers
         has_room = self._prefetches.blocks * self._shape.tokens_per_block <= _PREFETCH_SHARE * self.cache_tokens

@@ -52,7 +52,8 @@ def _whisker(start: float, end: float, y: float) -> str:
 
 def _cut_whisker(start: float, end: float, y: float) -> str:
     """It ends in an arrow."""
-    return f'<path class="cut" d="M{start:.1f} {y - 3:.1f}v6m0 -3H{end:.1f}m-6 -4l6 4l-6 4" fill="none" stroke="{INK}"/>'
+    shape = f"M{start:.1f} {y - 3:.1f}v6m0 -3H{end:.1f}m-6 -4l6 4l-6 4"
+    return f'<path class="cut" d="{shape}" fill="none" stroke="{INK}"/>'
 
 
 def _ticks(largest: float, width: float) -> list[float]:

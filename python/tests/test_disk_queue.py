@@ -11,19 +11,34 @@ COMPUTING = 0.2
 
 
 @pytest.mark.parametrize(
-    ("wait", "prefills", "is_alone", "waits"),
+    ("own", "others", "prefills", "is_alone", "waits"),
     [
-        (0.33, 0, False, True),
-        (0.35, 0, False, False),
-        (0.35, 0.1, False, True),
-        (0.13, 0, True, True),
-        (0.15, 0, True, False),
+        (0.33, 0, 0, False, True),
+        (0.35, 0, 0, False, False),
+        (0.35, 0, 0.1, False, True),
+        (0.13, 0, 0, True, True),
+        (0.15, 0, 0, True, False),
+        (0, 0.16, 0, False, True),
+        (0, 0.18, 0, False, False),
+        (0.1, 0.11, 0, False, True),
+        (0.1, 0.13, 0, False, False),
     ],
 )
-def test_the_wait_is_weighed_against_computing_behind_the_queued_prefills(wait, prefills, is_alone, waits):
+def test_the_wait_is_weighed_against_computing_behind_the_queued_prefills(own, others, prefills, is_alone, waits):
     disk = DiskQueue()
-    disk.report(asked_at=10, wait=wait)
+    disk.add(now=10, seconds=own)
+    disk.report(asked_at=10, wait=own + others)
     assert disk.is_worth_waiting(10, READING, COMPUTING, prefills, is_alone) == waits
+
+
+def test_only_the_wait_beyond_the_own_reads_is_that_for_others():
+    disk = DiskQueue()
+    disk.add(now=10, seconds=2)
+    assert disk.wait_for_others(10) == 0
+    disk.report(asked_at=11, wait=0.5)
+    assert disk.wait_for_others(11) == 0, "the server sees only the beginning of a load"
+    disk.report(asked_at=11, wait=3)
+    assert [disk.wait_for_others(now) for now in (11, 13, 15)] == [2, 1, 0]
 
 
 def test_own_reads_count_once_and_old_reports_run_out():

@@ -78,6 +78,11 @@ impl WorkQueue {
         self.0 = self.0.max(at) + work;
         self.0 - at
     }
+
+    /// Returns the time until it would begin work that arrives at this time.
+    fn wait(self, at: f64) -> f64 {
+        (self.0 - at).max(0.0)
+    }
 }
 
 /// Returns the percentiles 0 to 100 of some values, by the nearest rank.
@@ -122,6 +127,8 @@ struct LoadQueues<'a> {
     setup: &'a Setup,
     nodes: Vec<NodeQueues>,
     gpu_links: Vec<WorkQueue>,
+    /// For each engine, the disks of its node as if no other engine used them.
+    own_reads: Vec<WorkQueue>,
 }
 
 impl LoadQueues<'_> {
@@ -148,6 +155,7 @@ impl LoadQueues<'_> {
         let node = &mut self.nodes[own];
         let writing = f64::from(hits.written) * stored_token_bytes(setup)[1] / setup[NvmeWrite];
         let [read_here, read] = node.read(at, nvme / disk, writing);
+        self.own_reads[hits.engine].add(at, read);
         let latency = |bytes: f64, setting| if bytes > 0.0 { setup[setting] } else { 0.0 };
         let mut times = [
             setup[DramLatency] + node.memory.add(at, dram / setup[DramRead]),
@@ -184,15 +192,21 @@ impl engine::Store for Nodes<'_> {
         let computed = hits.without_nvme();
         let own = hits.engine % self.queues.nodes.len();
         let node = &mut self.queues.nodes[own];
+        let own_reads = &mut self.queues.own_reads[hits.engine];
         let bytes = f64::from(hits.tokens[TokenSource::Nvme as usize]) * bytes_per_token(setup, &hits);
         let hit = DiskHit {
-            wait: (node.disks.0 - now).max(0.0),
+            wait: node.disks.wait(now),
+            own_wait: own_reads.wait(now),
             reading: bytes / (setup[Setting::NvmeRead] * setup[Setting::CodecRatio]),
             computing: engine::prefill_seconds(setup, hits.tokens.iter().sum(), computed.tokens.iter().sum()),
         };
         let (hits, prefetch) = match hit.choice(engine) {
             DiskChoice::Compute => (computed, None),
-            DiskChoice::Prefetch => (hits, Some(setup[Setting::NvmeLatency] + node.read(now, hit.reading, 0.0)[0])),
+            DiskChoice::Prefetch => {
+                let [done, occupied] = node.read(now, hit.reading, 0.0);
+                own_reads.add(now, occupied);
+                (hits, Some(setup[Setting::NvmeLatency] + done))
+            }
             DiskChoice::Load => (hits, None),
         };
         self.prepared.insert(number, (hits, prefetch));
@@ -229,6 +243,7 @@ pub fn simulate(trace: &Prepared, hits: &TraceHits, setup: &Setup) -> Simulation
         setup,
         nodes: vec![NodeQueues::default(); setup[Setting::Nodes] as usize],
         gpu_links: vec![WorkQueue::default(); setup[Setting::Engines] as usize],
+        own_reads: vec![WorkQueue::default(); setup[Setting::Engines] as usize],
     };
     let mut nodes = Nodes {
         trace,

@@ -1,9 +1,9 @@
 """Decides what a request does about blocks that are only on NVMe: compute them, prefetch them, or load them at once.
 
 A load from NVMe copies each block to the GPU as it arrives, which gives the earliest first token. But it occupies its
-blocks on the GPU for the whole read. While these are scarce, or the disk has a long queue, the request is
-therefore held back until the server has its blocks in DRAM. That needs a model with only full attention, because the
-server would also read all the old windows and states of any other.
+blocks on the GPU for the whole read. While these are scarce, or the disk is busy with other reads, the
+request is therefore held back until the server has its blocks in DRAM. That needs a model with only full attention,
+because the server would also read all the old windows and states of any other.
 """
 
 from __future__ import annotations
@@ -22,8 +22,9 @@ from .request_state import RequestKeys, RequestState
 
 _AS_IN_DRAM = bytes.maketrans(bytes([NVME]), bytes([NVME - 1]))
 _MAX_READS_AHEAD = 2
-"""A load begins at once only if the disk's queue is at most this many times as long as its own read. The server sees
-only the beginning of a load, but all of a prefetch, so its reports stay accurate under load."""
+"""A load begins at once only if the disk's queue is at most this many times as long as its own read, and holds no read
+of another engine. Each piece of the load would wait behind those again, and so would this engine's loads from DRAM. The
+server also sees only the beginning of a load, but all of a prefetch, so its reports stay accurate under load."""
 _PREFETCH_SHARE = 0.5
 """An engine begins no further prefetch while those of its waiting requests exceed this share of its KV cache."""
 
@@ -111,8 +112,7 @@ class DiskLoads:
         if not may_prefetch:
             state.disk_seconds = reading
             return tiers
-        has_long_wait = reading > 0 and self._disk.wait(now) > _MAX_READS_AHEAD * reading
-        if not has_long_wait and not self._are_blocks_scarce() and not loads_are_slow:
+        if not self._has_long_wait(now, reading) and not self._are_blocks_scarce() and not loads_are_slow:
             state.disk_seconds = reading
             return tiers
         has_room = self._prefetches.blocks * self._shape.tokens_per_block <= _PREFETCH_SHARE * self.cache_tokens
@@ -128,6 +128,10 @@ class DiskLoads:
         """Another connector may deliver a prompt from a prefill engine, and vLLM would let it wait for this one."""
         params = state.request.kv_transfer_params
         return self._loads.may_split and not (isinstance(params, dict) and params.get("do_remote_prefill"))
+
+    def _has_long_wait(self, now: float, reading: float) -> bool:
+        is_shared = self._disk.wait_for_others(now) > 0
+        return reading > 0 and (is_shared or self._disk.wait(now) > _MAX_READS_AHEAD * reading)
 
     def _is_worth_waiting(self, now: float, reading: float, first: int, end: int) -> bool:
         size = self._shape.tokens_per_block

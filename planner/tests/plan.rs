@@ -180,6 +180,18 @@ fn clients_share_the_steps_of_an_engine_while_its_cache_has_room() {
     }
 }
 
+/// A step takes 1 s. One engine has an answer of 10 steps, and the other one an answer of 30.
+#[test]
+fn an_engine_that_runs_out_of_requests_does_not_lower_the_throughput_of_its_clients() {
+    let folder = tempfile::tempdir().unwrap();
+    let rows = "timestamp,session,input_length,output_length,hash_ids\n0,0,512,10,[0]\n0,1,512,30,[1]\n";
+    std::fs::write(folder.path().join("trace.csv"), rows).unwrap();
+    let setup = "--model llama-3.1-8b --set dram=1G --set nvme=0 --set engine.step=1s --set engine.prefill=1e12";
+    let load = "--set engines=2 --set engine.clients=1 --set routing.sticky=100%";
+    let plan = json(folder.path(), &format!("plan --trace trace.csv {setup} {load}"));
+    assert_eq!((2.0 / figure(&plan, "without.throughput")).round(), 20.0);
+}
+
 #[test]
 fn a_session_that_changes_its_node_loads_over_the_network() {
     let folder = trace([(0, 1, vec![1, 2]), (60, 2, vec![1, 2, 3])]);

@@ -36,7 +36,7 @@ pub fn first_counted(trace: &Prepared, setup: &Setup) -> usize {
 pub struct EngineTimes {
     /// The time to first token of each request, in any order.
     pub ttft: Vec<f64>,
-    /// When the last answer ended.
+    /// When the last answer of an engine ended, on average. An engine that has run out of requests before the others would have got more.
     pub end: f64,
     /// Time of all engines in which a request waited for room in the KV cache.
     pub full: f64,
@@ -83,6 +83,8 @@ pub fn serve(trace: &Prepared, hits: &[RequestHits], setup: &Setup, store: &mut 
             turns.push(Reverse((next.to_bits(), number)));
         }
     }
+    let ends: Vec<f64> = engines.iter().map(|engine| engine.busy_until).filter(|end| *end > 0.0).collect();
+    times.end = ends.iter().sum::<f64>() / ends.len().max(1) as f64;
     times
 }
 
@@ -251,7 +253,6 @@ impl Engine {
         let start = self.busy_until.max(now);
         let steps = (((next_change - start) / seconds) as u32).clamp(1, steps);
         self.busy_until = start + f64::from(steps) * seconds;
-        times.end = times.end.max(self.busy_until);
         for (job, tokens) in batch {
             job.computed += tokens * steps;
             times.ttft.extend((job.computed == job.prompt).then_some(self.busy_until - job.arrival));

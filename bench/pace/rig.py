@@ -59,6 +59,9 @@ class Rig:
             **dict.fromkeys(("dram.scrub_bytes_per_s", "nvme.scrub_bytes_per_s", "nvme.warm_bytes_per_s"), 0),
             "nvme.codec": "raw",
             "nvme.no_io_uring": True,
+            # Writes get a quarter of a real drive's queue, and here of its 16 threads. Scaled parts are written in packs,
+            # so the default would block every thread with a write that stands for gigabytes.
+            "nvme.write_behind_depth": 4,
             "nvme.keep_free_bytes": 0,
             "nvme.segment_bytes": "64MiB",
             **({"nvme.bytes": disk_bytes} if disk_bytes else {"nvme.off": True}),

@@ -8,6 +8,8 @@ from collections.abc import Sequence
 
 ROUTERS = {"cache-aware": 1.25, "sticky": 2.0, "least-loaded": 0.0}
 """The multiple of the mean load up to which each router prefers an engine that has seen the prompt."""
+_MIN_MATCH = 0.25
+"""The share of a prompt that an engine must have seen. Otherwise a common system prompt would keep one engine idle."""
 
 
 class Router:
@@ -21,10 +23,11 @@ class Router:
         limit = math.ceil(self._tolerance * (sum(loads) + 1) / len(loads))
         free = {engine for engine, load in enumerate(loads) if load < limit}
         best = set(range(len(loads)))
-        for chunk in chunks:
+        for matched, chunk in enumerate(chunks, 1):
             if not (knowing := self._seen_by[chunk] & free):
                 break
-            best = knowing
+            if matched >= _MIN_MATCH * len(chunks):
+                best = knowing
         self._turn += 1
         chosen = min(best, key=lambda engine: (loads[engine], (engine - self._turn) % len(loads)))
         for chunk in chunks:

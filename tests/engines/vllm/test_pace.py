@@ -248,6 +248,15 @@ def test_the_engines_of_a_host_answer_from_right_bytes_while_they_share_a_busy_d
     eventually(lambda: rig.server.ctl("status")["benefit"]["missed"].get("disk_busy"))
 
 
+def test_a_router_prefers_the_engine_with_a_prompt_but_not_one_with_only_its_system_prompt():
+    router = Router("cache-aware")
+    first = router.choose([0, 1, 2, 3, 4], [0, 0])
+    loads = [10, 10]
+    loads[first] += 1
+    assert router.choose([0, 1, 2, 3, 4, 5], loads) == first
+    assert router.choose([0, 6, 7, 8, 9], loads) != first
+
+
 def test_a_case_on_a_busy_machine_is_refused_and_not_kept(tmp_path):
     # A child of this process would count as part of the run.
     started = subprocess.check_output("timeout 60 yes >/dev/null 2>&1 & echo $!", shell=True)

@@ -28,6 +28,6 @@ def throughput(row: Row, contender: Contender, seed: int) -> float:
         "engine.clients": contender.clients(row) // row.engines,
         "routing.sticky": "0%" if contender.router == "least-loaded" else "100%",
         "codec.ratio": CODEC_RATIO,
-        "warmup": (len(turns.warm_up) + 0.5) / len(requests),
+        "warmup": (len(turns.warm_up) + row.ramp + 0.5) / len(requests),
     }
     return planned.plan(requests, settings)["throughput"]

@@ -5,16 +5,16 @@ use std::time::{Duration, Instant};
 
 /// A burst has ended after this time without a put or get.
 const PAUSE: Duration = Duration::from_millis(100);
-/// Longest time for which a part waits for a pause, and for which a burst of gets holds up all parts.
+/// Longest time for which a part waits for a pause.
 const MAX_DELAY: Duration = Duration::from_secs(1);
-/// The time that is assumed for a get, since the server does not learn when a client has finished its copies.
-const GET_TIME: Duration = Duration::from_millis(40);
+/// Longest time for which a burst of gets holds up all parts. An engine that refills its cache reads for several seconds.
+const MAX_HOLD: Duration = Duration::from_secs(5);
 
 /// Decides when a queued part is written.
 #[derive(Debug, Default)]
 pub(super) struct WritePacing {
     last_put: Option<Instant>,
-    /// The first and the last get since there was none for [`MAX_DELAY`], so gets hold up writes for at most half of the time.
+    /// The first and the last get since there was none for [`MAX_DELAY`], so writes get at least that much time between two holds.
     gets: Option<(Instant, Instant)>,
     /// Somebody waits for the parts that were queued until this time.
     needed_until: Option<Instant>,
@@ -32,10 +32,11 @@ impl WritePacing {
         self.held_until(now)
     }
 
-    /// A first token waits for gets, so they come before any backlog, unless puts add to it meanwhile.
+    /// A first token waits for gets, so they come before any backlog, unless puts add to it meanwhile. The gaps within a burst
+    /// count too, since a write that has begun in one would delay the next get.
     fn held_until(&self, now: Instant) -> Option<Instant> {
         let (first, last) = self.gets.filter(|(first, _)| self.last_put.is_none_or(|put| put < *first))?;
-        Some((last + GET_TIME).min(first + MAX_DELAY)).filter(|until| now < *until)
+        Some((last + PAUSE).min(first + MAX_HOLD)).filter(|until| now < *until)
     }
 
     /// Ends the wait of all parts that are queued.
@@ -70,20 +71,20 @@ mod tests {
     }
 
     #[test]
-    fn gets_hold_up_a_backlog_for_a_second_unless_a_put_or_an_eviction_comes() {
+    fn gets_hold_up_a_backlog_for_some_seconds_unless_a_put_or_an_eviction_comes() {
         let mut pacing = WritePacing::default();
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
-        pacing.note_put(at(4999));
-        for now in (5000..9000).step_by(10) {
+        pacing.note_put(at(999));
+        for now in (1000..9000).step_by(100) {
             assert_eq!(pacing.note_get(at(now)).is_some(), now < 6000);
-            assert_eq!(pacing.is_due(at(0), true, at(now)), now >= 6000);
+            assert_eq!(pacing.is_due(at(0), true, at(now + 99)), now >= 6000);
         }
         pacing.note_get(at(10_000));
-        assert_eq!([10_039, 10_040].map(|now| pacing.is_due(at(0), true, at(now))), [false, true]);
-        pacing.note_put(at(10_050));
-        assert_eq!(pacing.note_get(at(10_060)), None);
-        assert_eq!(pacing.note_get(at(12_000)), Some(at(12_040)));
+        assert_eq!([10_099, 10_100].map(|now| pacing.is_due(at(0), true, at(now))), [false, true]);
+        pacing.note_put(at(10_150));
+        assert_eq!(pacing.note_get(at(10_160)), None);
+        assert_eq!(pacing.note_get(at(12_000)), Some(at(12_100)));
         pacing.hurry(at(12_001));
         assert!(pacing.is_due(at(0), false, at(12_001)));
     }

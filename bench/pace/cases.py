@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import ctypes
 import faulthandler
 import gc
 import importlib
@@ -22,6 +24,7 @@ from typing import Any, ParamSpec, TypeVar
 P = ParamSpec("P")
 T = TypeVar("T")
 CASE_SECONDS = 900
+_PR_SET_CHILD_SUBREAPER = 36
 OFFLINE = {
     **dict.fromkeys(("VLLM_NO_USAGE_STATS", "DO_NOT_TRACK", "HF_HUB_DISABLE_TELEMETRY", "HF_HUB_OFFLINE"), "1"),
     "LMCACHE_TRACK_USAGE": "false",
@@ -69,7 +72,15 @@ def _import_vllm(source: Path, bytecode: Path, modules: Sequence[str]) -> None:
     gc.enable()
 
 
+def _reap(group: int) -> None:
+    with contextlib.suppress(ChildProcessError):
+        while True:
+            os.waitpid(-group, 0)
+
+
 def _fork(case: Callable[[], Any]) -> Any:
+    # Otherwise init would inherit the case's server, whose CPU time would then look like that of another program.
+    ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
     with tempfile.TemporaryDirectory(prefix="pace-", dir="/dev/shm") as folder:
         outcome = Path(folder, "outcome")
         if not (child := os.fork()):
@@ -90,6 +101,7 @@ def _fork(case: Callable[[], Any]) -> Any:
             # The group includes the case's server.
             os.killpg(child, signal.SIGKILL)
             code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+            _reap(child)
         result = pickle.loads(outcome.read_bytes()) if outcome.exists() else CaseFailed(f"the case ended with {code}")
     if isinstance(result, CaseFailed):
         raise result

@@ -16,6 +16,7 @@ from dataclasses import replace
 from random import Random
 
 import pace_rig
+import psutil
 import pytest
 from figures.results import BenchError
 from pace import measurements, published
@@ -255,6 +256,20 @@ def test_a_router_prefers_the_engine_with_a_prompt_but_not_one_with_only_its_sys
     loads[first] += 1
     assert router.choose([0, 1, 2, 3, 4, 5], loads) == first
     assert router.choose([0, 6, 7, 8, 9], loads) != first
+
+
+def leave_a_busy_child():
+    child = psutil.Popen(["yes"], stdout=subprocess.DEVNULL)
+    eventually(lambda: sum(child.cpu_times()) > 1)
+
+
+def test_the_cpu_time_of_a_server_that_outlives_its_case_belongs_to_the_run():
+    def used():
+        return sum(sum(child.cpu_times()[2:4]) for child in psutil.Process().children())
+
+    before = used()
+    cases().start(leave_a_busy_child).result()
+    assert used() - before > 1
 
 
 def test_a_case_on_a_busy_machine_is_refused_and_not_kept(tmp_path):

@@ -1,5 +1,5 @@
-//! Fits a conversation into the model's context, so that a request fails for its length only if its last part cannot fit beside the
-//! leading instructions.
+//! Fits a conversation into the model's context, so that a request fails for its length only if what step 4 below leaves of its turn
+//! cannot fit beside the leading instructions.
 //!
 //! A conversation consists of the *leading* instructions, which always stay, the *history*, and the *turn*, which the model is to answer.
 //! An agent's *task* is the user's last message before a run of tool calls. It stays even if the beginning of that run is left out.
@@ -10,7 +10,8 @@
 //! 2. *Abridge* what had to stay, by removing the middle of long texts: a summary, an agent's task, and the calls that the turn answers.
 //!    The next turn sees them whole again.
 //! 3. Give up the room for the answer, and then the abridged texts.
-//! 4. If the turn has several parts, treat its beginning as history, and start again.
+//! 4. Treat the beginning of the turn as history, and start again. Truncation spares everything from the user's last message on, whereas
+//!    compaction can also summarize the results of tools that follow that message.
 //!
 //! This file compacts only if a prompt does not fit. The threshold itself is checked in `draft.rs`, which adds a summary after an answer
 //! if the prompt and that answer together have reached it.
@@ -28,11 +29,13 @@
 //! bare             #                                        .      .        #
 //! ```
 //!
-//! Cut 6 is the last one, because the turn needs its call.
+//! Cut 6 is the last one, because the turn needs its call. Its prompt is tried again, since only abridging compares an attempt with the
+//! previous one.
 //!
 //! The pure functions at the top of this file choose the attempts, and [`Fitter`] makes them. Invariants:
 //!
-//! - The items of the turn are never changed, and no cut separates them from the calls that they answer.
+//! - An attempt never changes the items of its turn, and no cut separates them from the calls that they answer. Only step 4 takes items
+//!   out of the turn.
 //! - Each further [`Window`] has a later start of the turn, or the same start and a later cut, so the attempts come to an end.
 //! - Only an error that says that the prompt is too long leads to a shorter one.
 
@@ -134,8 +137,8 @@ struct CompactionAttempt {
     turn_items: usize,
 }
 
-/// The first attempt spares the whole turn. The second spares only its last part, which begins at the user's last message or after the
-/// last result of a tool, whichever is later. There is no second attempt if that would spare as much.
+/// The first attempt spares the whole turn. The second, which is step 4, spares it only from the user's last message on, or from after the
+/// last result of a tool if that is later. There is no second attempt if that would spare as much.
 fn compaction_attempts(bodies: &[&ItemBody], turn_items: usize) -> Vec<CompactionAttempt> {
     let sparing_from = |start: usize| {
         let first_open_call = compaction::unanswered_step(bodies).unwrap_or(start);
@@ -176,6 +179,8 @@ fn has_lacked_room(written_tokens: Option<u64>, room_tokens: Option<u64>) -> boo
 /// What a request allows if its history is too long.
 #[derive(Clone, Copy)]
 pub struct OverflowPolicy {
+    /// Matters only without a threshold. With one, a summary that has failed for a lasting reason leads to truncation in any case, so that
+    /// the turn gets an answer.
     pub may_truncate: bool,
     pub compact_threshold: Option<u64>,
 }

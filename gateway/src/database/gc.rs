@@ -2,8 +2,11 @@
 //!
 //! A *thread* is one line of items, numbered by their *ordinals*. A *branch* is a thread that inherits the items of its parent before the
 //! ordinal `start`, without copying their rows. Deleting items therefore cannot simply remove them. It commits a *gap* instead, which hides
-//! a range of ordinals from the thread and from the branches that are made afterwards. The gaps of a thread are numbered by `edit`, and a
-//! branch records in `edits` how many its parent had when it was made. Deleting a whole thread commits a *final* gap over all its own items.
+//! a range of ordinals from the thread and from the branches that are made afterwards. Deleting a whole thread commits a *final* gap
+//! over all its own items.
+//!
+//! A gap gets its number, `edit`, from a counter in the thread's state, which only grows, so the number of a forgotten gap is not used
+//! again. A branch records in `edits` where its parent's counter stood when it was made.
 //!
 //! ```text
 //! ordinal                          0   1   2   3   4   5
@@ -11,7 +14,7 @@
 //! branch B, start 3, edits 0       (inherited) b3  b4
 //!
 //!                                  rows of A that remain
-//! 1. A deletes 2 to 4: gap 1       a0  a1  a2          a5    B is older than the gap, and inherits a2
+//! 1. A deletes a2, a3, a4: gap 1   a0  a1  a2          a5    B is older than the gap, and inherits a2
 //! 2. A is deleted: final gap 2     a0  a1  a2                A itself stays, hidden, because it has a branch
 //! 3. B is deleted: its final gap                             B goes, which makes the gaps of A due again, and then A goes
 //! ```
@@ -27,6 +30,8 @@
 //!
 //! Invariants:
 //!
+//! - A gap covers only items that its thread has added itself. Only conversations can delete single items, and they are never branches.
+//!   Deleting a response removes only what follows the previous response of the same thread, or else deletes the thread.
 //! - No row that a branch inherits is removed, and a gap stays as long as it has rows to hide.
 //! - A thread outlives its branches, even if it is deleted. What a branch inherits from its grandparent is thus kept for its parent.
 //! - A transaction removes or settles at most [`BATCH_ROWS`] items, responses and gaps. That limit does not cover the two statements with

@@ -23,6 +23,13 @@
 //! parts have been evicted. Memory is *available* if it belongs to no tenant and nobody else has claimed it. That includes the memory of
 //! spare files, because they give way to orders.
 //!
+//! A large tenant orders too if it can take no spare file and none is being prepared, as in a nearly full arena. It then gets the reduced
+//! size if the available memory lies between `needed` and a full file.
+//!
+//! The arena is *pressed* if a reservation has found no room in the current or the previous `state::WINDOW`, so within the last minute or
+//! two. A small tenant then wants only a quarter of its memory. Since that is already its reduced size, all three sizes are equal if it
+//! has slots of this size: 4 MiB instead of 16, 4 and 6 in the second row.
+//!
 //! Invariants: `0 < reduced <= needed <= wanted <= full`, so an order never exceeds the available memory. A tenant has at most one order.
 
 use std::time::Instant;
@@ -101,7 +108,7 @@ struct FileDemand {
     full_bytes: u64,
     /// The size of each file is a multiple of this.
     file_unit_bytes: u64,
-    /// The arena is *pressed*: a reservation has recently found no room.
+    /// A reservation has found no room within the last minute or two.
     is_pressed: bool,
     /// The size of all files that the tenant has.
     held_bytes: u64,

@@ -113,6 +113,9 @@ fn continues_hello(call: CallFacts, runs_under_token: bool, names_tenant: bool) 
 
 /// Whether a client can expect its later calls to arrive on this connection. Behind a proxy it cannot, and its instance and tenant would
 /// change with the connection that a call happens to get. An old SDK has no other way, so it is asked for a hello on each connection.
+///
+/// If that SDK sends a token, [`rights_source`] does not ask for the hello. The call is admitted as untied, and `check` in the parent
+/// module then answers it with [`hello_required`].
 fn may_rely_on_connection(call: CallFacts, runs_under_token: bool) -> bool {
     let may_have_proxy = call.seen.has_proxy || (runs_under_token && call.requires_call_tokens);
     call.may_be_old_sdk || !may_have_proxy
@@ -153,6 +156,9 @@ fn hello_style(call: CallFacts, hello: HelloFacts) -> HelloStyle {
 ///
 /// A connection is tied at most once. A later claim succeeds if it repeats the first, and fails with `conflict` if it has another instance
 /// or tenant, so only a client that cannot work without the tie makes one.
+///
+/// For example, two stock clients share a connection, and each sends its own token with every call, but its instance only in its hello.
+/// The first hello ties the connection. The second is only answered, since a claim would fail and that client can work without one.
 fn ties_connection(call: CallFacts, hello: HelloFacts) -> bool {
     if !hello.has_instance {
         return false;
@@ -194,7 +200,7 @@ pub fn refusal(error: Error) -> Status {
     }
 }
 
-/// Returns the status after which a released client says hello again, with advice for other clients.
+/// Returns the status after which an SDK up to 0.4 says hello again, with advice for other clients.
 pub fn hello_required(api: &Api, advice: &str) -> Status {
     api.telemetry.counters.denied_calls.one();
     convert::status_from_detail(&v1::ErrorDetail { message: advice.to_owned(), ..convert::hello_required() })

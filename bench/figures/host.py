@@ -79,8 +79,8 @@ def ceiling(costs: Result) -> str:
 def _sentence(rows: Sequence[Result]) -> str:
     ratios = [f"{_ratio(row, 'requests_per_s').mean:.2f} for {row['name']}" for row in rows]
     return (
-        "On a simulated host whose eight engines share one disk, KVKeep's throughput is this multiple of the best "
-        f"tuned peer's: {', '.join(ratios[:-1])}, and {ratios[-1]}."
+        "On a [simulated host](docs/benchmarks.md#a-whole-host) whose eight engines share one disk, KVKeep's throughput is "
+        f"this multiple of the best tuned peer's: {', '.join(ratios[:-1])}, and {ratios[-1]}."
     )
 
 

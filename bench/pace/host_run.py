@@ -1,6 +1,6 @@
 """Compares KVKeep with its best peer on a simulated host of eight H100s. docs/benchmarks.md describes the method.
 
-A whole run, with no other flag than --jobs, replaces the host's figures in bench/results.
+A whole run, with no other flag than --jobs, replaces the host's figures in bench/results, the README and the docs.
 After an interruption or a failure, the same command on the same commit runs only the missing cases.
 KVKEEP_TRACES must name the folder of the public traces.
 """
@@ -16,7 +16,7 @@ from concurrent.futures import Future
 from dataclasses import asdict, replace
 from pathlib import Path
 
-from figures import host, results
+from figures import host, pages, results
 
 from . import ceiling, host_planned, host_rows
 from .cases import CaseFailed
@@ -135,7 +135,7 @@ def _run(given: argparse.Namespace, start_cases: StartCases, rows: Sequence[Row]
         result = _simulate(journal, rows)
     if origin:
         origin["command"] = f'make bench-host ARGS="--jobs {given.jobs}"'
-        results.write(results.path(results.ROOT, results.HOST), origin | result)
+        pages.publish(results.ROOT, results.HOST, origin | result)
         shutil.rmtree(kept)
 
 

@@ -8,7 +8,7 @@ from statistics import median
 from xml.etree import ElementTree
 
 import pytest
-from figures import chart, cli, measured, pages, parts, results, simulated, tables
+from figures import chart, cli, host, measured, pages, parts, results, simulated, tables
 from figures.curves import Spread
 from testbed import ROOT
 
@@ -116,6 +116,24 @@ def test_each_figure_is_compared_with_the_peer_and_load_that_are_best_for_it(sma
     assert "`dropped` | 1 |" in texts["simulated-run"]
 
 
+def test_the_host_shows_losses_beside_leads_and_compares_each_seed_with_its_own():
+    def row(name, ours, peer):
+        entries = {"ours": ours, "peer": peer}
+        figures = {
+            side: {"store": side, "requests_per_s": rates, "p90_ms": [100 * rate for rate in rates]}
+            for side, rates in entries.items()
+        }
+        return {"name": name, "planned": [1.1 * rate for rate in ours]} | figures
+
+    rows = [row("lead", [3, 8], [2, 4]), row("loss", [1, 1], [2, 2])]
+    assert host.summary(rows).splitlines()[2:] == [
+        "| lead | peer | **1.75 (1.50 to 2.00)**: 5.5 against 3.0 | **1.75 (1.50 to 2.00)**: 550 against 300 | +10 % (+10 % to +10 %) |",
+        "| loss | peer | **0.50 (0.50 to 0.50)**: 1.0 against 2.0 | **0.50 (0.50 to 0.50)**: 100 against 200 | +10 % (+10 % to +10 %) |",
+    ]
+    assert "Throughput: more is better, loss, KVKeep: 0.50 " in host.chart({"rows": rows})
+    assert "](docs/images/host.svg)" in (ROOT / "README.md").read_text()
+
+
 def test_all_columns_show_the_same_commit():
     commits = {results.name_of(run): run["commit"] for run in results.measured(ROOT)}
     assert len(set(commits.values())) == 1, f"delete the older runs in {results.FOLDER}, and run `make figures`"
@@ -173,7 +191,8 @@ class Checkout:
 
     def __init__(self, root):
         self.root = root
-        for name in (*pages.PAGES, results.CHART, f"{results.FOLDER}/{results.SIMULATED}.json", "Makefile"):
+        simulations = [f"{results.FOLDER}/{name}.json" for name in (results.SIMULATED, results.HOST)]
+        for name in (*pages.PAGES, results.CHART, *simulations, "Makefile"):
             (root / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(ROOT / name, root / name)
         pages.rewrite(root)

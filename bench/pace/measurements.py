@@ -175,7 +175,8 @@ class ConnectorTime:
 
 def decode_step(model: Model, store: Store) -> float:
     """Returns the connector's mean time in a step of 256 requests, which share 32,000 tokens."""
-    rig, engine = _start(model, Hardware(), store, Capacity(disk=0), {"block_size": 256})
+    settings: Settings = {"block_size": 256} if store is Store.OFFLOADING else {}
+    rig, engine = _start(model, Hardware(), store, Capacity(disk=0), settings)
     random = Random(0)
     (shared,) = engine.answer(text(random, 32_000))
     jobs = [engine.add(shared.prompt + text(random, 16 + n % 16), 1000, shared.block_hashes) for n in range(256)]

@@ -7,6 +7,8 @@ const OWN_READS_WEIGHT: f64 = 0.5;
 /// A load begins at once only if the queue of the disks is at most this many times as long as its own read, and holds no read of
 /// another engine.
 const MAX_READS_AHEAD: f64 = 2.0;
+/// An engine begins no further prefetch while those of its waiting requests exceed this share of its KV cache.
+pub const PREFETCH_SHARE: f64 = 0.5;
 
 /// What an engine knows when a request is next in its queue. Times are seconds.
 #[derive(Clone, Copy, Debug)]

@@ -7,7 +7,7 @@
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 
-use super::disk_rule::EngineState;
+use super::disk_rule::{EngineState, PREFETCH_SHARE};
 use super::hits::{RequestHits, TokenSource};
 use super::settings::{Setting, Setup};
 use crate::trace::prepared::Prepared;
@@ -64,6 +64,7 @@ pub fn serve(trace: &Prepared, hits: &[RequestHits], setup: &Setup, store: &mut 
             arrival: request.at_ms as f64 / 1000.0,
             due: 0.0,
             loads: hits.loads(),
+            on_nvme: hits.tokens[TokenSource::Nvme as usize],
             is_prepared: hits.tokens[TokenSource::Nvme as usize] == 0,
             prompt,
             computed: hits.tokens.iter().sum::<u32>().min(prompt - 1),
@@ -95,6 +96,8 @@ struct Job {
     /// When its prefetch or its load ends or, once all its tokens are scheduled, its last step.
     due: f64,
     loads: bool,
+    /// Its tokens that are only on NVMe when it arrives.
+    on_nvme: u32,
     /// Nothing is left to decide about its tokens on NVMe.
     is_prepared: bool,
     prompt: u32,
@@ -115,7 +118,7 @@ impl Job {
 struct Engine {
     coming: VecDeque<Job>,
     waiting: VecDeque<Job>,
-    /// They return to the front of `waiting` in this order.
+    /// They wait for their prefetch or, if they are not prepared, for their turn, and return to the front of `waiting` in this order.
     prefetching: VecDeque<Job>,
     running: Vec<Job>,
     /// Different tokens of the running requests.
@@ -161,6 +164,13 @@ impl Engine {
         }
     }
 
+    /// Returns when the next prefetch ends, if no further one may begin before that.
+    fn next_turn_to_prefetch(&self, room: f64) -> Option<f64> {
+        let running = || self.prefetching.iter().filter(|job| job.is_prepared);
+        let tokens: f64 = running().map(|job| f64::from(job.on_nvme)).sum();
+        (room > 0.0 && tokens > PREFETCH_SHARE * room).then(|| running().map(|job| job.due).fold(f64::INFINITY, f64::min))
+    }
+
     /// Removes the finished requests, and queues those that have arrived.
     fn receive(&mut self, now: f64, trace: &Prepared, clients: usize) {
         while let Some(at) = self.running.iter().position(|job| job.computed == job.total && job.due <= now) {
@@ -190,6 +200,11 @@ impl Engine {
             && let Some(&job) = self.waiting.front()
         {
             if !job.is_prepared {
+                if let Some(due) = self.next_turn_to_prefetch(room) {
+                    self.waiting.pop_front();
+                    self.prefetching.push_back(Job { due, ..job });
+                    continue;
+                }
                 let (hits, due) = store.prepare(job.number, now, self.state(setup, room));
                 let computed = hits.tokens.iter().sum::<u32>().min(job.prompt - 1);
                 self.waiting[0] = Job { due, computed, loads: hits.loads(), is_prepared: true, ..job };
@@ -261,5 +276,27 @@ impl Engine {
             }
         }
         start + f64::from(steps - 1) * seconds
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_prefetch_waits_for_its_turn_while_the_running_ones_exceed_half_of_the_cache() {
+        let job = |due, is_prepared| Job {
+            number: 0,
+            arrival: 0.0,
+            due,
+            loads: true,
+            on_nvme: 300,
+            is_prepared,
+            prompt: 400,
+            computed: 300,
+            total: 410,
+        };
+        let engine = Engine { prefetching: [job(3.0, true), job(2.0, true), job(1.0, false)].into(), ..Engine::default() };
+        assert_eq!([1199.0, 1200.0, 0.0].map(|room| engine.next_turn_to_prefetch(room)), [Some(2.0), None, None]);
     }
 }

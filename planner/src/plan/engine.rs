@@ -168,7 +168,8 @@ impl Engine {
     fn next_turn_to_prefetch(&self, room: f64) -> Option<f64> {
         let running = || self.prefetching.iter().filter(|job| job.is_prepared);
         let tokens: f64 = running().map(|job| f64::from(job.on_nvme)).sum();
-        (room > 0.0 && tokens > PREFETCH_SHARE * room).then(|| running().map(|job| job.due).fold(f64::INFINITY, f64::min))
+        (room > 0.0 && tokens > PREFETCH_SHARE * room)
+            .then(|| running().map(|job| job.due).fold(f64::INFINITY, f64::min))
     }
 
     /// Removes the finished requests, and queues those that have arrived.
@@ -196,11 +197,16 @@ impl Engine {
     /// Starts waiting requests while the next step has room for them. Returns whether the KV cache has none.
     fn admit(&mut self, now: f64, trace: &Prepared, setup: &Setup, store: &mut impl Store) -> bool {
         let room = (setup[Setting::EngineCache] - setup[Setting::GpuTier]) / setup[Setting::TokenBytes];
+        let mut next_turn = None;
         while self.running.iter().map(|job| f64::from(job.wanted(now))).sum::<f64>() < setup[Setting::EngineBatch]
             && let Some(&job) = self.waiting.front()
         {
             if !job.is_prepared {
-                if let Some(due) = self.next_turn_to_prefetch(room) {
+                next_turn = next_turn.or_else(|| self.next_turn_to_prefetch(room));
+                // Every step visits these requests, so an overloaded engine must not collect them without end.
+                if let Some(due) = next_turn
+                    && self.prefetching.len() < MAX_RUNNING
+                {
                     self.waiting.pop_front();
                     self.prefetching.push_back(Job { due, ..job });
                     continue;
@@ -296,7 +302,8 @@ mod tests {
             computed: 300,
             total: 410,
         };
-        let engine = Engine { prefetching: [job(3.0, true), job(2.0, true), job(1.0, false)].into(), ..Engine::default() };
+        let engine =
+            Engine { prefetching: [job(3.0, true), job(2.0, true), job(1.0, false)].into(), ..Engine::default() };
         assert_eq!([1199.0, 1200.0, 0.0].map(|room| engine.next_turn_to_prefetch(room)), [Some(2.0), None, None]);
     }
 }

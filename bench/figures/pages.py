@@ -27,7 +27,8 @@ def expected(root: Path) -> dict[Path, str]:
     def filled(found: re.Match[str]) -> str:
         return f"<!-- generated: {found[1]} -->\n{texts[found[1]]}\n<!-- end generated -->"
 
-    drawn = measured.charts(quoted) | {"throughput": simulated.throughput_chart(simulation), "host": host.chart(of_host)}
+    drawn = measured.charts(quoted) | {"throughput": simulated.throughput_chart(simulation)}
+    drawn["host"] = host.chart(of_host)
     charts = {root / results.IMAGES / f"{name}.svg": svg for name, svg in drawn.items()}
     charts[root / results.CHART] = simulated.chart(simulation)
     return {file: MARKED.sub(filled, page) for file, page in pages.items()} | charts

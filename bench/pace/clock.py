@@ -144,6 +144,10 @@ class Clock:
             if not found:
                 # A timeout below the precision of the clock must still advance it.
                 self.wait_until(self.now() + timeout + 1e-6, has_arrived)
+            with self.counting(False):
+                if not found and self._machine.settle() == math.inf:
+                    # Nothing simulated is under way, so the call can only be waiting for a real timer of the SDK or the server.
+                    return real_wait(namespace, queue, max, timeout)
             return found
 
         def sleep(seconds: float) -> None:

@@ -78,6 +78,9 @@ def test_what_an_installation_lacks_is_named(tmp_path):
     for path in (str(NATIVE[0].parent), script(tmp_path, NATIVE)):
         for command in ("serve", "chat", "check", "demo"):
             assert "needs the Python package" in run(*NATIVE, command, "x", code=1, PATH=path)
+        for command in ("serve", "chat", "check"):
+            text = run(*NATIVE, "help", command, PATH=path)
+            assert f"Usage: kvkeep {command} " in text and "needs the Python package" in text
     alone = shutil.copy(program("kvkeepctl"), tmp_path / "kvkeep")
     assert "needs kvkeep-agent" in run(alone, "agent", "probe", code=1, PATH="")
     os.unlink(alone)

@@ -3,7 +3,7 @@
 
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
-use std::io::Read as _;
+use std::io::{Read as _, Write as _};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -15,6 +15,9 @@ use crate::failure::Failure;
 
 /// Set for the Python package's script, because a wrapper such as a shim of pyenv can lead back here.
 const SENT_TO_PYTHON: &str = "_KVKEEP_SENT_TO_PYTHON";
+/// A package of an older release passes the commands that it lacks back to this program.
+const NEEDS_PYTHON: &str = "needs the Python package, which is not on the PATH or is too old";
+const GET_PYTHON: &str = "activate its environment, or install it: pip install kvkeep-*.whl";
 
 pub struct Delegate {
     pub name: &'static str,
@@ -66,6 +69,7 @@ impl Delegate {
     /// Returns only if the program cannot be started.
     pub fn run(&self, arguments: &[OsString]) -> Failure {
         let (program, called, first) = match self.runner {
+            Runner::Python if arguments == ["--help"] && python_script().is_none() => self.exit_with_short_help(),
             Runner::Python => return run_in_python(self.name, arguments),
             Runner::Program(program) => (program, format!("{KVKEEP} {}", self.name), None),
             Runner::Planner => ("kvkeep-bench", KVKEEP.to_owned(), Some(self.name)),
@@ -78,6 +82,15 @@ impl Delegate {
             ))
             .advise("the wheel and the Debian package include all programs: see docs/getting-started/install.md"),
         }
+    }
+
+    /// Only the Python package knows the flags of its commands.
+    fn exit_with_short_help(&self) -> ! {
+        let Self { name, about, .. } = self;
+        let help = format!("{about}\n\nUsage: {KVKEEP} {name} [flags]\n\nThis command {NEEDS_PYTHON}:\n{GET_PYTHON}\n");
+        // Like clap's own help, it ignores a closed output.
+        let _ = std::io::stdout().write_all(help.as_bytes());
+        std::process::exit(0)
     }
 
     /// Returns the installed program that has the man pages of this command.
@@ -99,16 +112,19 @@ impl Delegate {
 
 /// Starts the script `kvkeep` that pip has installed, if this program hides it on the PATH. Returns only if it cannot.
 pub fn run_in_python(command: &str, arguments: &[OsString]) -> Failure {
-    match on_path(KVKEEP).find(|path| is_script(path)).filter(|_| std::env::var_os(SENT_TO_PYTHON).is_none()) {
+    match python_script() {
         Some(script) => replace_process(Command::new(script).env(SENT_TO_PYTHON, "1").arg(command).args(arguments)),
-        None => Failure::failed(format!(
-            "this use of `kvkeep {command}` needs the Python package, which is not on the PATH"
-        ))
-        .advise(
-            "activate its environment, or install it: pip install kvkeep-*.whl\n\
-             without Python, `kvkeep server` runs a storage server, and `kvkeep gateway` stores conversations",
-        ),
+        None => Failure::failed(format!("this use of `kvkeep {command}` {NEEDS_PYTHON}")).advise(format!(
+            "{GET_PYTHON}\nwithout Python, `kvkeep server` runs a storage server, and `kvkeep gateway` stores conversations"
+        )),
     }
+}
+
+fn python_script() -> Option<PathBuf> {
+    if std::env::var_os(SENT_TO_PYTHON).is_some() {
+        return None;
+    }
+    on_path(KVKEEP).find(|path| is_script(path))
 }
 
 fn replace_process(command: &mut Command) -> Failure {

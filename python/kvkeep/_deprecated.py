@@ -1,4 +1,4 @@
-"""The names of KVKeep 0.1, as hidden aliases that warn once. docs/operation/upgrading.md lists them for users.
+"""The names of KVKeep 0.1, as hidden aliases that warn once. docs/operation/upgrading-old-releases.md lists them for users.
 
 Classes, attributes and the arguments of infrequent calls are restored at import. The arguments of gets and puts and the values in results need
 wrappers that would slow down every program, so these are installed when a program first uses another old name. A program of 0.1 does so

@@ -127,7 +127,7 @@ class PromMetrics(KVConnectorPromMetrics):
         for new, old in VLLM_METRICS.items():
             if old not in self._metrics:
                 kind, more = (Histogram, {"buckets": HISTOGRAMS[new][1]}) if new in HISTOGRAMS else (Counter, {})
-                text = "Deprecated: see docs/operation/upgrading.md."
+                text = "Deprecated: see docs/operation/upgrading-old-releases.md."
                 metric = metric_types[kind](name=f"vllm:kvkeep_{old}", documentation=text, labelnames=labelnames, **more)
                 self._metrics[old] = self._per_engine(metric)
 

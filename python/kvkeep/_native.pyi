@@ -880,13 +880,14 @@ class Namespace:
         """Ends leases, by lease id or by request id. Returns at once and does not fail if the server is unreachable."""
     def report_prompt(
         self, prefix: CachedPrefix | None, *, blocks: int, own: int, requested: int = 0, loaded: int = 0, unvouched_tokens: int = 0,
-        disk_busy: bool = False,
+        disk_busy: bool = False, load_failure: str = "io", request_id: bytes | str | None = None,
     ) -> None:
         """Adds a prompt to the hit rate, and returns at once. `prefix` is the result of its lookup with `statuses` and `Call.reported`, or
         None if that came too late. The others count blocks from the prompt's beginning: all that were looked up, those in the engine's
         own cache, and the ends of its load and of what has arrived. `unvouched_tokens` were not saved, because they depend on KV cache
         from a source that the connector cannot vouch for. With `blocks=0`, only those are reported. `disk_busy`: the stored blocks
-        after the load were computed because NVMe would have taken too long. Otherwise they count as `cancelled`."""
+        after the load were computed because NVMe would have taken too long. Otherwise they count as `cancelled`. `load_failure`, one
+        of `REASONS`, says why requested blocks have not arrived. With the lookup's `request_id`, `kvkeep explain` names a busy disk."""
     def report_holes(self, *, outage_tokens: int = 0, hashing_tokens: int = 0, refused_tokens: int = 0) -> None:
         """Tells `kvkeep status` how many tokens the connector has given up on, and returns at once. Their saves failed because the server
         was unreachable, because the weights were still being hashed, or because the server refused them."""

@@ -3,6 +3,8 @@
 use std::os::fd::AsRawFd as _;
 
 use kvkeep_client::engine::{Engine, Ticket};
+use kvkeep_client::{PromptOutcome, PromptReport};
+use kvkeep_core::MissReason;
 use kvkeep_core::ids::LeaseId;
 use pyo3::prelude::*;
 
@@ -25,7 +27,10 @@ impl Namespace {
         self.engine()?.keep_renewed(lease.into()).map_err(|e| raise(&e))
     }
 
-    #[pyo3(signature = (prefix, *, blocks, own, requested = 0, loaded = 0, unvouched_tokens = 0, disk_busy = false))]
+    #[pyo3(signature = (
+        prefix, *, blocks, own, requested = 0, loaded = 0, unvouched_tokens = 0, disk_busy = false, load_failure = "io",
+        request_id = None,
+    ))]
     fn report_prompt(
         &self,
         prefix: Option<&crate::results::CachedPrefix>,
@@ -35,17 +40,17 @@ impl Namespace {
         loaded: u32,
         unvouched_tokens: u32,
         disk_busy: bool,
+        load_failure: &str,
+        request_id: Option<&Bound<'_, PyAny>>,
     ) -> PyResult<()> {
+        let mut report = PromptReport::new(PromptOutcome { blocks, own, requested, loaded });
+        report.is_disk_busy = disk_busy;
+        report.load_failure = args::word(load_failure, MissReason::ALL, MissReason::word)?;
+        report.request_id = request_id.map(args::request_id).transpose()?.unwrap_or_default();
         self.engine()?.report_unvouched(unvouched_tokens).map_err(|e| raise(&e))?;
         // A query that the server has refused as invalid does not count.
         let Ok(prefix) = prefix.map(|prefix| prefix.0.as_ref()).transpose() else { return Ok(()) };
-        let outcome = kvkeep_client::PromptOutcome { blocks, own, requested, loaded };
-        let engine = self.engine()?;
-        let reported = match prefix {
-            Some(prefix) if disk_busy => engine.report_prompt_at_busy_disk(prefix, outcome),
-            _ => engine.report_prompt(prefix, outcome),
-        };
-        reported.map_err(|e| raise(&e))
+        self.engine()?.submit_report(prefix, &report).map_err(|e| raise(&e))
     }
 
     #[pyo3(signature = (*, outage_tokens = 0, hashing_tokens = 0, refused_tokens = 0))]

@@ -99,7 +99,7 @@ pub use kvkeep_proto::v1 as proto;
 pub use kvkeep_wire::convert::{self, Retention, SessionHint, SessionState};
 pub use lookup::{CachedPrefix, LookupQuery};
 pub use namespace::{Lease, Namespace};
-pub use prompt_report::PromptOutcome;
+pub use prompt_report::{PromptOutcome, PromptReport};
 pub use put::{PartOutcome, Put, PutBlock, PutPart};
 pub use region::geometry::Geometry;
 pub use region::mapped::{MappedBytes, MappedPart};

@@ -1,4 +1,5 @@
 //! Ends what failed calls have left on a server: the grants of replies that nobody has read, and releases that may not have arrived.
+//! The reports of prompts travel with those, and the server counts each once.
 //!
 //! Leases and reservations would expire by themselves, but memory that is pinned for reading in place would not. The task has a connection
 //! of its own and keeps trying, since such calls mostly fail while the server is slow, and the circuit breaker stops all other calls then.
@@ -18,7 +19,7 @@ use crate::config::ClientConfig;
 use crate::error::Result;
 use crate::process::lock;
 
-/// Most leases, reservations, requests and calls that wait. Further ones end by themselves.
+/// Most leases, reservations, requests, calls and reports that wait. Further ones end by themselves.
 const MAX_WAITING: usize = 65_536;
 /// The first pause between two attempts, which then doubles.
 const MIN_PAUSE: Duration = Duration::from_millis(20);
@@ -41,7 +42,8 @@ pub(crate) struct Leftovers {
 }
 
 fn count(request: &v1::ReleaseRequest) -> usize {
-    request.lease_ids.len() + request.reservation_ids.len() + request.request_ids.len() + request.abandoned_calls.len()
+    let grants = request.lease_ids.len() + request.reservation_ids.len() + request.request_ids.len();
+    grants + request.abandoned_calls.len() + request.prompts.len()
 }
 
 /// Returns the first entries of each list, which together fit into one call.
@@ -52,6 +54,7 @@ fn first(all: &v1::ReleaseRequest, max_keys: usize) -> v1::ReleaseRequest {
         reservation_ids: all.reservation_ids.iter().take(each).copied().collect(),
         request_ids: all.request_ids.iter().take(each).cloned().collect(),
         abandoned_calls: all.abandoned_calls.iter().take(each).copied().collect(),
+        prompts: all.prompts.iter().take(each).cloned().collect(),
         ..Default::default()
     }
 }
@@ -107,6 +110,7 @@ impl Leftovers {
                 all.reservation_ids.drain(..request.reservation_ids.len());
                 all.request_ids.drain(..request.request_ids.len());
                 all.abandoned_calls.drain(..request.abandoned_calls.len());
+                all.prompts.drain(..request.prompts.len());
             }
         }
     }
@@ -135,6 +139,7 @@ impl ReleaseQueue for Leftovers {
             known.reservation_ids.extend(more.reservation_ids);
             known.request_ids.extend(more.request_ids);
             known.abandoned_calls.extend(more.abandoned_calls);
+            known.prompts.extend(more.prompts);
         }
     }
 }

@@ -126,6 +126,7 @@ impl Pool {
             reservation_ids: release.reservation_ids.clone(),
             request_ids: release.request_ids.clone(),
             abandoned_calls: release.abandoned_calls.clone(),
+            prompts: release.prompts.iter().filter(|report| report.handle.is_some()).cloned().collect(),
             ..Default::default()
         };
         let queue = self.leftovers.lock().clone().map(|queue| -> Arc<dyn ReleaseQueue> { queue });

@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use kvkeep_core::ids::LeaseId;
 use kvkeep_core::{MissReason, PartStatus, RequestId};
-use kvkeep_wire::convert::TokenMiss;
 
 use super::fallback::Miss;
 use super::io::{GRACE, Io, Release};
@@ -19,7 +18,7 @@ use crate::get::item::{GetItem, GetResult};
 use crate::lookup::{CachedPrefix, LookupQuery};
 use crate::namespace::{Lease, Namespace};
 use crate::process::lock;
-use crate::prompt_report::PromptOutcome;
+use crate::prompt_report::{PromptOutcome, PromptReport};
 use crate::put::{PartOutcome, Put};
 use crate::region::MemorySlice;
 use crate::transfer::registered::MappedPrefix;
@@ -124,20 +123,16 @@ impl Engine {
     /// # Errors
     /// `config` if no engine can run in this process.
     pub fn report_prompt(&self, prefix: Option<&CachedPrefix>, outcome: PromptOutcome) -> Result<()> {
-        self.report(prefix.unwrap_or(&CachedPrefix::miss(0, MissReason::Late)), outcome, MissReason::Cancelled.into())
+        self.submit_report(prefix, &PromptReport::new(outcome))
     }
 
-    /// As [`Self::report_prompt`], for an engine that has computed the stored blocks after its load because NVMe would have taken
-    /// too long. They count as `disk_busy` instead of `cancelled`.
+    /// As [`Self::report_prompt`], with the reasons for which stored blocks were computed. If the server does not answer, the report
+    /// is repeated for two minutes.
     ///
     /// # Errors
     /// `config` if no engine can run in this process.
-    pub fn report_prompt_at_busy_disk(&self, prefix: &CachedPrefix, outcome: PromptOutcome) -> Result<()> {
-        self.report(prefix, outcome, TokenMiss::DiskBusy)
-    }
-
-    fn report(&self, prefix: &CachedPrefix, outcome: PromptOutcome, unloaded: TokenMiss) -> Result<()> {
-        if let Some(report) = outcome.report(prefix, unloaded) {
+    pub fn submit_report(&self, prefix: Option<&CachedPrefix>, report: &PromptReport) -> Result<()> {
+        if let Some(report) = report.to_proto(prefix.unwrap_or(&CachedPrefix::miss(0, MissReason::Late))) {
             self.state()?.release(std::iter::once(Release::Report(Box::new(report))));
         }
         Ok(())

@@ -232,14 +232,15 @@ impl Io {
         Ok(answer)
     }
 
-    /// Ends leases with one call. If that fails, it is repeated in the background.
+    /// Ends leases and reports prompts with one call. If that fails, it is repeated in the background.
     pub(super) async fn release(&self, releases: Vec<Release>) {
         let mut request = v1::ReleaseRequest::default();
+        let handle = self.health.last_handle();
         for release in releases {
             match release {
                 Release::Lease(id) => request.lease_ids.push(id.0),
                 Release::Request(id) => request.request_ids.push(Bytes::copy_from_slice(id.as_bytes())),
-                Release::Report(report) => request.prompts.push(*report),
+                Release::Report(report) => request.prompts.push(v1::PromptReport { handle, ..*report }),
                 Release::UnvouchedTokens(more) => {
                     request.unvouched_tokens = request.unvouched_tokens.saturating_add(more);
                 }

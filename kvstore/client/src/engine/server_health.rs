@@ -61,6 +61,8 @@ pub(super) struct ServerHealth {
     check_started: Mutex<Instant>,
     /// Weights id after [`Self::update_weights`]. `None` if the one of the configuration is valid.
     weights_id: Mutex<Option<String>>,
+    /// The handle of the last registration, with the epoch of its server.
+    registered: Mutex<Option<(v1::Handle, u64)>>,
 }
 
 impl ServerHealth {
@@ -73,6 +75,7 @@ impl ServerHealth {
             is_refusal_known: AtomicBool::new(false),
             check_started: Mutex::new(Instant::now()),
             weights_id: Mutex::default(),
+            registered: Mutex::default(),
         }
     }
 
@@ -112,6 +115,12 @@ impl ServerHealth {
             tracing::warn!(%error, "the server rejects this engine, so all its calls miss");
         }
         MissReason::Unreachable
+    }
+
+    /// Returns the handle of the namespace even while the server does not answer, unless it is known to have restarted.
+    pub(super) fn last_handle(&self) -> Option<v1::Handle> {
+        let (handle, epoch) = (*lock(&self.registered))?;
+        (epoch == self.client.server_epoch()).then_some(handle)
     }
 
     /// Returns the namespace if the server is ready.
@@ -209,7 +218,10 @@ impl HealthCheck {
         let mut pause = FIRST_PAUSE;
         loop {
             let (status, wait) = match self.ask().await {
-                Ok((namespace, epoch)) => (ServerStatus::Ready(Box::new(namespace), epoch), None),
+                Ok((namespace, epoch)) => {
+                    *lock(&self.0.registered) = namespace.wire_handle().map(|handle| (handle, epoch));
+                    (ServerStatus::Ready(Box::new(namespace), epoch), None)
+                }
                 Err(e) if e.is_unreachable() || e.is_retryable() => (ServerStatus::Unreachable(e), Some(pause)),
                 Err(e) => (ServerStatus::Refused(e), Some(REFUSED_PAUSE)),
             };

@@ -36,7 +36,7 @@ use crate::sessions::health::SessionHealth;
 use crate::sessions::manifest::sentence;
 use crate::telemetry::Telemetry;
 use crate::telemetry::metrics::GET_MISSES;
-use crate::telemetry::request_log::MAX_CALLS;
+use crate::telemetry::request_log::{COMPUTED_AT_BUSY_DISK, MAX_CALLS};
 use crate::telemetry::top_labels::Loaded;
 use crate::telemetry::traffic::ModelCounters;
 
@@ -401,7 +401,9 @@ impl InspectApi {
     }
 
     fn explain_request(&self, call: &ApiCall, request: &RequestId) -> v1::ExplainReply {
-        let calls = self.telemetry.request_log.of(call.caller.tenant, request).into_iter().map(|c| {
+        let logged = self.telemetry.request_log.of(call.caller.tenant, request);
+        let (reports, calls): (Vec<_>, Vec<_>) = logged.into_iter().partition(|c| c.method == COMPUTED_AT_BUSY_DISK);
+        let calls = calls.into_iter().map(|c| {
             let (key, reason) = c.miss.unzip();
             v1::RequestCall {
                 method: c.method.into(),
@@ -416,7 +418,7 @@ impl InspectApi {
             }
         });
         let calls: Vec<_> = calls.collect();
-        let summary = request_summary(&calls);
+        let summary = request_summary(&calls, reports.iter().map(|report| report.keys).max());
         v1::ExplainReply { calls, summary, ..v1::ExplainReply::default() }
     }
 
@@ -508,13 +510,19 @@ fn traffic_to_proto((tenant, model, counters): (String, String, Arc<ModelCounter
     }
 }
 
-/// Describes in one sentence what a request found and loaded.
-fn request_summary(calls: &[v1::RequestCall]) -> String {
+/// Describes in one sentence what a request found and loaded. `computed`: the stored blocks that it has computed at a busy disk.
+fn request_summary(calls: &[v1::RequestCall], computed: Option<u32>) -> String {
     // An engine can repeat its lookup, or look up the end of the prompt separately.
     let lookup = calls.iter().filter(|c| c.method == "lookup").max_by_key(|c| c.keys);
     let gets: Vec<_> = calls.iter().filter(|c| c.method == "get").collect();
     let missed = gets.iter().any(|c| c.reason != 0);
     let found = lookup.map_or_else(String::new, |c| format!("{} of {} blocks were found", c.hits, c.keys));
+    if let Some(blocks) = computed
+        && lookup.is_some()
+    {
+        let failure = if missed { ", and a load did not get all of the others" } else { "" };
+        return format!("{found}, but the engine computed {blocks} of them because the disk was busy{failure}");
+    }
     match lookup {
         None if calls.is_empty() => {
             format!(

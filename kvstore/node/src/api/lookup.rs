@@ -22,7 +22,7 @@ use super::{Api, ApiCall, KeyBatch, check_keys, digests_from_proto, within};
 use crate::read::{FoundPrefix, FurtherBlocks};
 use crate::tasks::cut_short;
 use crate::telemetry::by_tier::ByTier;
-use crate::telemetry::request_log::LoggedCall;
+use crate::telemetry::request_log::{COMPUTED_AT_BUSY_DISK, LoggedCall};
 use crate::telemetry::traffic::split;
 
 /// A lookup of more keys takes longer than about 200 us. It runs on a thread of its own, so that short calls do not wait for
@@ -290,7 +290,12 @@ impl Api {
 
     /// Counts a prompt as its engine reports it. Tiers and reasons of a newer release are left out.
     fn count_report(&self, call: &ApiCall, report: &v1::PromptReport) -> Result<()> {
-        let (namespace, _) = self.blocks.namespace_of(call.caller, convert::handle_from_proto(report.handle)?)?;
+        let handle = convert::handle_from_proto(report.handle)?;
+        let (namespace, _) = self.blocks.namespace_of(call.caller, handle)?;
+        let request = RequestId::new(&report.request_id)?;
+        if self.telemetry.traffic.is_repeated_report(call.caller.tenant, report.id) {
+            return Ok(());
+        }
         let most = self.config.limits.longest_prompt();
         let tokens = |blocks: u32| u64::from(blocks.min(most)) * u64::from(namespace.layout.tokens_per_block);
         let loaded = report
@@ -302,6 +307,18 @@ impl Api {
             .iter()
             .filter_map(|(reason, blocks)| Some((TokenMiss::from_proto(reason.cast_signed())?, tokens(*blocks))));
         self.telemetry.traffic.of(&namespace).looked_up(loaded.collect(), missed);
+        if let Some(blocks @ 1..) = report.missed_blocks.get(&TokenMiss::DiskBusy.to_proto().cast_unsigned()).copied() {
+            self.telemetry.request_log.log(LoggedCall {
+                tenant: call.caller.tenant,
+                request,
+                method: COMPUTED_AT_BUSY_DISK,
+                handle,
+                keys: blocks,
+                hits: 0,
+                miss: None,
+                unix_ms: Clock::unix_ms(),
+            });
+        }
         Ok(())
     }
 

@@ -10,6 +10,8 @@ use parking_lot::Mutex;
 pub const MAX_CALLS: usize = 16_384;
 /// Maximum number of calls in one reply.
 const MAX_ANSWER: usize = 256;
+/// The `method` of an entry that is an engine's report instead of a call: it has computed `keys` stored blocks rather than wait for NVMe.
+pub const COMPUTED_AT_BUSY_DISK: &str = "disk_busy";
 
 /// One call, with its first miss if it did not find everything.
 #[derive(Clone, Debug)]
@@ -18,7 +20,7 @@ pub struct LoggedCall {
     pub tenant: TenantId,
     /// Id of the request.
     pub request: RequestId,
-    /// The method: `lookup` or `get`.
+    /// The method: `lookup`, `get` or [`COMPUTED_AT_BUSY_DISK`].
     pub method: &'static str,
     /// Namespace and weights version.
     pub handle: Handle,

@@ -2,7 +2,7 @@
 //! have saved.
 
 use std::collections::BTreeMap;
-use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::hash::{DefaultHasher, Hash, Hasher as _};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
@@ -16,7 +16,7 @@ use super::by_tier::ByTier;
 
 /// Maximum number of models with counters of their own, of all tenants together. Further ones share counters.
 pub const MAX_MODELS: usize = 128;
-/// Number of recent lookups whose repetition is recognized, 8 bytes each.
+/// Number of recent lookups and reports whose repetition is recognized, 8 bytes each.
 const RECENT_LOOKUPS: usize = 4096;
 
 /// A tenant and the name of one of its models.
@@ -26,7 +26,7 @@ pub type TenantModel = (TenantId, String);
 pub struct Traffic {
     models: Mutex<BTreeMap<TenantId, BTreeMap<String, Arc<ModelCounters>>>>,
     others: Arc<ModelCounters>,
-    /// Hashes of recent lookups. A newer one replaces an older one with the same place.
+    /// Hashes of recent lookups and reports. A newer one replaces an older one with the same place.
     recent: Box<[AtomicU64]>,
 }
 
@@ -65,9 +65,19 @@ impl Traffic {
     /// Whether this request has looked up the same blocks recently. Engines repeat lookups, for example if a request had to wait.
     pub fn is_repeated(&self, request: &RequestId, digests: &[Digest]) -> bool {
         let Some(last) = digests.last().filter(|_| !request.as_bytes().is_empty()) else { return false };
-        let mut hasher = DefaultHasher::new();
         // The last key depends on all blocks, and its digest on the namespace, too.
-        (request, last).hash(&mut hasher);
+        self.is_recent((request, last))
+    }
+
+    /// Whether a report with this id was counted recently. Clients repeat a report if its answer is late. The id 0 is none.
+    pub fn is_repeated_report(&self, tenant: TenantId, id: u64) -> bool {
+        id != 0 && self.is_recent((tenant, id))
+    }
+
+    /// Notes a call, and returns whether it had been noted before.
+    fn is_recent(&self, call: impl Hash) -> bool {
+        let mut hasher = DefaultHasher::new();
+        call.hash(&mut hasher);
         let hash = hasher.finish();
         self.recent[hash as usize % RECENT_LOOKUPS].swap(hash, Ordering::Relaxed) == hash
     }

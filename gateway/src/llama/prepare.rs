@@ -216,11 +216,11 @@ impl ActiveRequest {
             if restores && let Err(error) = self.restore(&store, &found).await {
                 request.warn("a stored KV cache was not restored", &error);
                 if attempt > 0 {
-                    store.report(&found, own, Some(false));
+                    store.report(&found, own, Some(Err(&error)));
                 }
                 continue;
             }
-            store.report(&found, own, restores.then_some(true));
+            store.report(&found, own, restores.then_some(Ok(())));
             self.stored = self.stored.max(found.tokens);
             return Some(PromptPositions {
                 stored: self.stored,

@@ -35,13 +35,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use bytes::Bytes;
-use kvkeep_client::{CachedPrefix, Call, Namespace, PromptOutcome};
+use kvkeep_client::{CachedPrefix, Call, Namespace, PromptOutcome, PromptReport};
 use kvkeep_core::{KvLayout, SizeRule};
 use tokio::task::spawn_blocking;
 
 pub use self::ends::Source;
 use self::ends::{Ends, Header};
-use self::parts::{Parts, QUERIES_PER_LOOKUP, aside};
+use self::parts::{Parts, QUERIES_PER_LOOKUP, aside, miss_reason};
 use super::format::Geometry;
 use super::format::state::ParsedSlot;
 use super::format::values::ValueCheck;
@@ -195,18 +195,22 @@ impl Store {
         Ok(Found { tokens: usable, blocks, prefix, ..Found::default() })
     }
 
-    /// Adds a prompt to the hit rate in the background. The slot had `own` of its tokens, and `restored` says whether a restore has
-    /// succeeded, if there was one.
-    pub fn report(&self, found: &Found, own: usize, restored: Option<bool>) {
+    /// Adds a prompt to the hit rate in the background. The slot had `own` of its tokens, and `restored` is the result of its
+    /// restore, if there was one.
+    pub fn report(&self, found: &Found, own: usize, restored: Option<Result<(), &anyhow::Error>>) {
         let Some(prefix) = found.prefix.clone() else { return };
         let requested = restored.map_or(0, |_| (found.tokens / BLOCK_TOKENS) as u32);
-        let loaded = if restored == Some(true) { requested } else { 0 };
+        let loaded = if matches!(restored, Some(Ok(()))) { requested } else { 0 };
         let outcome =
             PromptOutcome { blocks: prefix.tiers.len() as u32, own: (own / BLOCK_TOKENS) as u32, requested, loaded };
+        let mut report = PromptReport::new(outcome);
+        if let Some(Err(error)) = restored {
+            report.load_failure = miss_reason(error);
+        }
         let namespace = self.namespace().clone();
         let call = self.for_lookup(&Call::default());
         tokio::spawn(async move {
-            if let Err(error) = namespace.report_prompt(&prefix, outcome, &call).await {
+            if let Err(error) = report.send(&namespace, &prefix, &call).await {
                 tracing::debug!(%error, "a prompt is missing from the hit rate");
             }
         });

@@ -115,6 +115,8 @@ def test_a_prompt_that_fills_most_of_the_cache_is_answered_after_its_load_has_fa
     jobs = engine.answer(prompt, new_text(50))
     check_end(engine, jobs)
     expect(engine, "failed loads", engine.counters["load_failures"], 1)
+    eventually(lambda: "late" in rig.server.ctl("status")["benefit"]["missed"])
+    assert "io" not in rig.server.ctl("status")["benefit"]["missed"]
 
 
 @forked
@@ -177,6 +179,8 @@ def test_an_engine_computes_what_a_busy_disk_would_deliver_too_late_and_status_s
     assert set(loaded) == {0, 4096} and loaded.count(4096) >= 6, loaded
     computed = 4096 * loaded.count(0)
     eventually(lambda: rig.server.ctl("status")["benefit"]["missed"].get("disk_busy") == computed)
+    explained = rig.server.ctl("explain", "--request", f"text:{jobs[loaded.index(0)].name}")
+    assert explained["summary"].endswith("of them because the disk was busy")
 
 
 @forked

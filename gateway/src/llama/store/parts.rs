@@ -4,7 +4,9 @@
 use anyhow::{Result, bail, ensure};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use kvkeep_client::{CachedPrefix, Call, GetItem, LookupQuery, Namespace, PartOutcome, Put, PutBlock, Retention};
+use kvkeep_client::{
+    CachedPrefix, Call, ErrorKind, GetItem, LookupQuery, Namespace, PartOutcome, Put, PutBlock, Retention,
+};
 use kvkeep_core::MissReason;
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
@@ -13,6 +15,29 @@ use tokio::time::Instant;
 const BATCH_BYTES: usize = 8 << 20;
 const LOADS_IN_FLIGHT: usize = 3;
 pub const QUERIES_PER_LOOKUP: usize = 256;
+
+#[derive(Debug)]
+struct NotReturned(MissReason);
+
+impl std::fmt::Display for NotReturned {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(formatter, "KVKeep has not returned a block that it had found ({})", self.0)
+    }
+}
+
+/// Returns the reason under which the hit rate counts the tokens of a restore that has failed.
+pub fn miss_reason(error: &anyhow::Error) -> MissReason {
+    if let Some(NotReturned(reason)) = error.downcast_ref() {
+        return *reason;
+    }
+    match error.downcast_ref::<kvkeep_client::Error>() {
+        Some(error) if error.kind() == ErrorKind::Late => MissReason::Late,
+        Some(error) if error.is_throttled() => MissReason::Throttled,
+        Some(error) if error.is_unreachable() => MissReason::Unreachable,
+        None if error.is::<tokio::time::error::Elapsed>() => MissReason::Late,
+        _ => MissReason::Io,
+    }
+}
 
 pub struct Parts {
     pub namespace: Namespace,
@@ -75,10 +100,7 @@ impl Parts {
         let items: Vec<_> = keys.iter().cloned().map(GetItem::of).collect();
         let parts = self.namespace.get(&items, None, call).await?;
         if let Some(miss) = parts.iter().find(|part| !part.is_hit()) {
-            bail!(
-                "KVKeep has not returned a block that it had found ({})",
-                miss.reason.map_or("miss", MissReason::word)
-            );
+            bail!(NotReturned(miss.reason.unwrap_or(MissReason::Io)));
         }
         Ok(parts.into_iter().map(|part| part.data).collect())
     }
@@ -146,4 +168,27 @@ impl Parts {
 /// Returns the options for a call on something else than whole blocks, which the server would count as tokens of a prompt.
 pub fn aside(call: &Call) -> Call {
     call.clone().uncounted()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use anyhow::{Context as _, anyhow};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_failed_restore_counts_under_its_own_reason() {
+        let timeout = tokio::time::timeout(Duration::ZERO, std::future::pending::<()>()).await;
+        let refusal = |kind| anyhow!(kvkeep_client::Error::from(kvkeep_core::Error::new(kind, "refused")));
+        for (error, reason) in [
+            (timeout.context("not loaded in time").unwrap_err(), MissReason::Late),
+            (anyhow!(NotReturned(MissReason::Evicted)).context("no state"), MissReason::Evicted),
+            (refusal(kvkeep_core::ErrorKind::Throttled), MissReason::Throttled),
+            (anyhow!("the engine cannot read the slot file"), MissReason::Io),
+        ] {
+            assert_eq!(miss_reason(&error), reason, "{error:#}");
+        }
+    }
 }

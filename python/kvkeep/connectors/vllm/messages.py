@@ -109,6 +109,8 @@ class WorkerReport(KVConnectorWorkerMetadata):
     """Blocks that were doubtful and are safe again; with the number of workers."""
     loaded: list[tuple[str, float]] = field(default_factory=list)
     """For each load that has ended, its request and the seconds for which it has occupied the worker."""
+    failures: dict[str, str] = field(default_factory=dict)
+    """The miss reason of each request whose load has failed."""
     probes: list[Sketch | None] = field(default_factory=list)
     """One for each worker that has read the probe. None: other workers store its values."""
 
@@ -119,8 +121,9 @@ class WorkerReport(KVConnectorWorkerMetadata):
         self.doubtful += other.doubtful
         self.settled += other.settled
         self.loaded += other.loaded
+        self.failures = other.failures | self.failures
         self.probes += other.probes
         return self
 
     def __bool__(self) -> bool:
-        return bool(self.saved or self.doubtful or self.settled or self.loaded or self.probes)
+        return bool(self.saved or self.doubtful or self.settled or self.loaded or self.failures or self.probes)

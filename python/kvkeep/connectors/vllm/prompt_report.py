@@ -23,6 +23,10 @@ class PromptReport:
     """The block at which its load ends."""
     is_disk_busy: bool = False
     """Why the stored blocks after that were computed."""
+    load_failure: str | None = None
+    """The miss reason of the first worker whose load has failed."""
+    request: bytes = b""
+    """The name under which the server knows the request."""
 
     def note(self, prefix: kvkeep.CachedPrefix) -> None:
         if self.prefix is None or prefix.prefix_blocks > self.prefix.prefix_blocks:
@@ -37,5 +41,12 @@ class PromptReport:
         requested = 0 if valid is None else self.requested
         loaded = min(requested, valid or 0)
         namespace.report_prompt(
-            prefix, blocks=self.blocks, own=self.own, requested=requested, loaded=loaded, disk_busy=self.is_disk_busy
+            prefix,
+            blocks=self.blocks,
+            own=self.own,
+            requested=requested,
+            loaded=loaded,
+            disk_busy=self.is_disk_busy,
+            load_failure=self.load_failure or "io",
+            request_id=self.request,
         )

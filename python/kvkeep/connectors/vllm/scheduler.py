@@ -29,7 +29,7 @@ from .engine import Engine
 from .handover import Handovers
 from .layout import Shape
 from .limits import RequestLimits
-from .lookups import Found, Lookups, answer_within, worth_waiting
+from .lookups import Found, Lookups, answer_within, request_name, worth_waiting
 from .messages import Load, Step, WorkerReport
 from .metrics import Stats
 from .options import Options
@@ -271,6 +271,9 @@ class SchedulerSide:
         if isinstance(report, WorkerReport):
             for request_id, seconds in report.loaded:
                 self._loads.report(request_id, seconds)
+            for request_id, reason in report.failures.items():
+                if (state := self._requests.get(request_id)) and state.report is not None:
+                    state.report.load_failure = state.report.load_failure or reason
             self._compare_probes(report.probes)
             for ended in self._saves.end(report):
                 self._saver.end(ended)
@@ -378,7 +381,7 @@ class SchedulerSide:
         recall = worth_waiting(tokens, us_per_token, self._options.max_lookup_seconds)
         is_first, state.is_looked_up = not state.is_looked_up, True
         if is_first:
-            state.report = PromptReport(blocks)
+            state.report = PromptReport(blocks, request=request_name(state.request.request_id))
         is_asked = self._lookups.ask(request_id, keys, state.key_len, state.info, within, state.traceparent, session, recall, is_first)
         self._asking += time.thread_time() - began
         return is_asked

@@ -56,6 +56,16 @@ class _Get:
     """For how long it has been that, without the steps before and after."""
 
 
+def _failure_of(get: _Get, got: kvkeep.GetResult | None) -> str:
+    """Returns the miss reason of a load that has failed."""
+    if get.is_stale:
+        return "weights"
+    if got is None or got.reason is None:
+        return "io"
+    # A load whose request still waits is cancelled only for being too slow.
+    return "late" if got.reason == "cancelled" else got.reason
+
+
 @dataclass(slots=True)
 class _Put:
     save: Save
@@ -246,8 +256,10 @@ class WorkerSide:
                 # The request waits for the result of its load, so report the failure.
                 log.exception("kvkeep: a load failed")
                 self.stats.count("errors")
+                self._report.failures[load.request_id] = "io"
                 ticket = None
             if ticket is None:
+                self._report.failures.setdefault(load.request_id, "throttled" if self.is_ready else "unreachable")
                 self._failed.add(load.request_id)
                 self._loaded.add(load.request_id)
 
@@ -409,6 +421,7 @@ class WorkerSide:
                 self.stats.count("load_bytes", sum(got.lengths))
                 continue
             self._has_given_up = True
+            self._report.failures[request_id] = _failure_of(get, got)
             # vLLM computes the rest into the same blocks, to which the server must not write any more.
             if is_usable and self._shape.is_plain and got.hits and not got.in_doubt:
                 self._missing.add(get.block_ids[got.hits])

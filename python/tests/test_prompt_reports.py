@@ -62,5 +62,6 @@ def test_explain_says_that_the_disk_was_busy(own):
     ns.report_prompt(found, blocks=8, own=2, disk_busy=True, request_id="cmpl-1-0-7f3a")
     eventually(lambda: counted_blocks(own) == {"disk_busy": 4, "never_stored": 2})
     explained = own.ctl("explain", "--request", "cmpl-1")
-    assert explained["summary"] == "6 of 8 blocks were found, but the engine computed 4 of them because the disk was busy"
+    summary = "6 of 8 blocks were found, but the engine computed 4 of them because the disk was busy"
+    assert explained["summary"] == summary
     assert [call["method"] for call in explained["calls"]] == ["lookup"]

@@ -1,9 +1,8 @@
 """What a connector's reports of its prompts add to `status` and `explain`."""
 
+import kvkeep
 import pytest
 from conftest import TOKENS, blocks, eventually, prefix
-
-import kvkeep
 
 
 def stored_prompt(ns, request_id=b""):

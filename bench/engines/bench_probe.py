@@ -12,6 +12,7 @@ import copy
 import random
 import statistics
 from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
@@ -151,6 +152,9 @@ def from_vllm(share: float) -> Iterator[Series]:
         (torch.float32, 500, "auto"),
         (torch.bfloat16, 100, "fp8"),
     ):
+        if cache == "fp8" and "avx512f" not in Path("/proc/cpuinfo").read_text():
+            print("The FP8 cache is left out, because vLLM needs a processor with AVX-512 for it.")
+            continue
         name = str(dtype).removeprefix("torch.")
         reference, others = sketches(SMOL, int(count * share), dtype=name, kv_cache_dtype=cache)
         yield Series("SmolLM2-135M", dtype if cache == "auto" else torch.float8_e4m3fn, reference, others, {})

@@ -234,8 +234,8 @@ class KVKeepTier(SecondaryTierManager, metaclass=guard.Guarded):
         may_save = self._binding is not None and access_mode != "read"
         provenance = Provenance(self._engine if may_save else None, names("trusted_connectors", trusted_connectors))
         self._chunk_tokens = {group.group_id: tokens for group, tokens in zip(config.groups, self._tokens_per_chunk)}
-        self._pool = HostPool(provenance, self._request_of, self._chunk_tokens, primary_kv_view.shape[0])
-        self._pool.watch(self)
+        self._host_pool = HostPool(provenance, self._request_of, self._chunk_tokens, primary_kv_view.shape[0])
+        self._host_pool.watch(self)
         if self._binding is not None:
             self._start_sharing(self._binding, config, adapters, tolerance, access_mode)
         # vLLM's host memory can have several files.
@@ -400,7 +400,7 @@ class KVKeepTier(SecondaryTierManager, metaclass=guard.Guarded):
 
     def _vouched_keys(self, job: TransferJob) -> list[bytes]:
         """Counts the others."""
-        unvouched = self._pool.unvouched_among(job.keys, job.req_context)
+        unvouched = self._host_pool.unvouched_among(job.keys, job.req_context)
         tokens = self._tokens_per_chunk[0] * sum(get_offload_group_idx(key) == self._group for key in unvouched)
         if tokens and self._suffix(job.req_context) is not None:
             self._counts["unvouched_tokens"] += tokens
@@ -417,7 +417,7 @@ class KVKeepTier(SecondaryTierManager, metaclass=guard.Guarded):
     @_safely(_fail)
     def submit_load(self, job_metadata: TransferJob) -> None:
         keys = list(job_metadata.keys) if has_memory(job_metadata) else []
-        self._pool.forget(keys)
+        self._host_pool.forget(keys)
         self._submit(
             job_metadata,
             keys,

@@ -171,8 +171,7 @@ def groups(root: Path, tests: Sequence[RandomTest]) -> list[Group]:
     operator = (
         "ops/dev/with-s3 ops/dev/run --script tests/procedures/main.py --s3 --jobs 1 --seeds 2 --seed $KVKEEP_SEED"
     )
-    pods = "ops/dev/run --script tests/lifecycle/main.py --seed $KVKEEP_SEED"
-    lifecycle = f"{pods} --seeds 22 && {pods} --seeds 1 --vllm"
+    vllm_pod = "ops/dev/run --script tests/lifecycle/main.py --vllm --seeds 1 --seed $KVKEEP_SEED"
     return [
         Simulation("sim-cluster", 0.3, simulate),
         Simulation("sim-archive", 1.3, f"{simulate} --archive"),
@@ -197,7 +196,10 @@ def groups(root: Path, tests: Sequence[RandomTest]) -> list[Group]:
         Group("procedures-s3", 1, operator, no_minio),
         Pytest("stock", 2, "KVKEEP_ROUNDS=25 ops/dev/run", tests=take("tests/stock/*")),
         Pytest("linearizability", 1, "ops/dev/run", tests=take("tests/linearizability/*")),
-        Group("lifecycle", 2, lifecycle, no_root, costs=no_engines, is_engine=True, tests=take("tests/lifecycle/*")),
+        Pytest(
+            "lifecycle", 1, "KVKEEP_ROUNDS=22 ops/dev/run", no_root, is_engine=True, tests=take("tests/lifecycle/*")
+        ),
+        Group("lifecycle-vllm", 1, vllm_pod, no_root, costs=no_engines, is_engine=True),
         Pytest("python", 1, "ops/dev/run", tests=take("*")),
         # libFuzzer chooses its own seed. It keeps a failing input, which the next run tries first.
         Group("fuzz", 5, "ops/dev/fuzz 20", no_fuzzer),

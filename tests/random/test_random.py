@@ -87,6 +87,12 @@ def test_every_random_test_has_a_group_and_every_group_has_its_tests():
     assert [group.name for group in known if isinstance(group, Nextest | Pytest) and not group.tests] == []
 
 
+def test_only_a_group_that_reports_each_test_has_tests():
+    """Any other group would fail in every turn, because its tests have no result."""
+    known = groups(ROOT, find(ROOT))
+    assert [group.name for group in known if group.tests and not isinstance(group, Nextest | Pytest)] == []
+
+
 def test_a_new_test_is_found_through_the_functions_of_its_file(tmp_path):
     (tmp_path / "new.rs").write_text("""
 fn story() -> u64 {

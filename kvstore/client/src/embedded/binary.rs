@@ -9,8 +9,8 @@ use crate::error::{Error, Result};
 pub const KVKEEPD_VARIABLE: &str = "KVKEEP_KVKEEPD";
 const NAME: &str = "kvkeepd";
 
-/// Returns the program to start: the file that [`KVKEEPD_VARIABLE`] names, the one in the folder of this program or its
-/// parent folder (where cargo puts tests and examples), or the first one on the `PATH`.
+/// Returns the program to start: the file that [`KVKEEPD_VARIABLE`] names, the one near this program (see
+/// [`folders_near`]), or the first one on the `PATH`.
 pub(super) fn find() -> Result<PathBuf> {
     let named = std::env::var_os(KVKEEPD_VARIABLE).filter(|name| !name.is_empty());
     let own = std::env::current_exe().ok();
@@ -27,7 +27,7 @@ fn find_in(named: Option<&OsStr>, own: Option<&Path>, path: Option<&OsStr>) -> R
             false => Err(Error::config("the file in KVKEEP_KVKEEPD does not exist").with("file", program.display())),
         };
     }
-    let beside = own.and_then(Path::parent).into_iter().flat_map(|folder| [Some(folder), folder.parent()]).flatten();
+    let beside = own.into_iter().flat_map(folders_near);
     let on_path = path.into_iter().flat_map(std::env::split_paths).filter(|folder| folder.is_absolute());
     let buffers: Vec<PathBuf> = beside.map(Path::to_path_buf).chain(on_path).map(|folder| folder.join(NAME)).collect();
     buffers.iter().find(|program| program.is_file()).cloned().ok_or_else(|| {
@@ -37,6 +37,18 @@ fn find_in(named: Option<&OsStr>, own: Option<&Path>, path: Option<&OsStr>) -> R
         )
         .with("looked_for", looked.join(", "))
     })
+}
+
+/// Returns the folder of a program and its parent, where an example of cargo finds the other programs of its build.
+/// A test is in `<profile>/build/<package>/<hash>/out`, and finds them in `<profile>`.
+fn folders_near(program: &Path) -> Vec<&Path> {
+    let folders: Vec<&Path> = program.ancestors().skip(1).collect();
+    match folders[..] {
+        [out, hash, _, build, profile, ..] if out.ends_with("out") && build.ends_with("build") => {
+            vec![out, hash, profile]
+        }
+        _ => folders.into_iter().take(2).collect(),
+    }
 }
 
 #[cfg(test)]
@@ -71,5 +83,15 @@ mod tests {
         let error = found(Some(folder.join("nothing").as_os_str())).unwrap_err().to_string();
         assert!(error.contains("KVKEEP_KVKEEPD") && error.contains("nothing"), "{error}");
         std::fs::remove_dir_all(&folder).unwrap();
+    }
+
+    #[test]
+    fn only_a_test_of_cargo_looks_above_its_parent_folder() {
+        let near = |program: &'static str| folders_near(Path::new(program));
+        let of_a_test = ["/debug/build/app/0123/out", "/debug/build/app/0123", "/debug"];
+        assert_eq!(near("/debug/build/app/0123/out/test-0123"), of_a_test.map(Path::new));
+        assert_eq!(near("/tmp/some/app/0123/out/app"), ["/tmp/some/app/0123/out", "/tmp/some/app/0123"].map(Path::new));
+        assert_eq!(near("/debug/examples/app"), ["/debug/examples", "/debug"].map(Path::new));
+        assert_eq!(near("/app"), [Path::new("/")]);
     }
 }

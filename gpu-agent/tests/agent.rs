@@ -8,14 +8,13 @@ use std::process::{Command, Output};
 
 const NO_TRIALS: (&str, &str) = ("KVKEEP_CUDA_AVOID", "batch,strided,kernel");
 
-/// The library that cargo has built for this test. It is in the folder of the test's program.
+/// The library that `cargo build -p fake-cuda` puts beside the agent.
 fn fake_driver() -> PathBuf {
-    let program = std::env::current_exe().expect("a test has a program");
-    program.with_file_name("libfake_cuda.so")
+    Path::new(env!("CARGO_BIN_EXE_kvkeep-agent")).with_file_name("libfake_cuda.so")
 }
 
 fn agent(driver: &Path, args: &[&str], environment: &[(&str, &str)]) -> (Output, String) {
-    assert!(driver.exists(), "{} is missing", driver.display());
+    assert!(driver.exists(), "{} is missing: run `make programs` first", driver.display());
     let mut command = Command::new(env!("CARGO_BIN_EXE_kvkeep-agent"));
     let output = command
         .args(args)

@@ -21,23 +21,32 @@ so it builds messages from another value, ends their matches with `_`, and leave
 
 
 @cache
+def compiled(build: Build) -> dict[str, Path]:
+    """Returns all libraries and macros by the names of their files. There can be several builds of one crate."""
+    return {file.name: file for file in build.programs.glob("build/*/*/out/lib*") if file.suffix in (".rlib", ".so")}
+
+
+def search_flags(build: Build) -> list[str]:
+    return [f"-Ldependency={folder}" for folder in sorted({file.parent for file in compiled(build).values()})]
+
+
+@cache
 def libraries(build: Build) -> dict[str, Path]:
-    """Returns the compiled SDK and its dependencies by name. The folder also holds other builds of the same crates."""
-    deps = build.programs / "deps"
+    """Returns the compiled SDK and its dependencies by name."""
     with tempfile.TemporaryDirectory() as folder:
         main = Path(folder, "main.rs")
         main.write_text(f"extern crate {SDK};\nfn main() {{}}\n")
         sdk = build.programs / f"lib{SDK}.rlib"
-        flags = ["--print=link-args", "-Clinker=true", f"-Ldependency={deps}", f"--extern={SDK}={sdk}"]
+        flags = ["--print=link-args", "-Clinker=true", *search_flags(build), f"--extern={SDK}={sdk}"]
         linked = run("rustc", main, "--edition=2024", "--out-dir", folder, *flags).stdout
     found = re.findall(r"lib(\w+)-([0-9a-f]{16})", linked)
-    files = [(name, deps / f"lib{name}-{suffix}.rlib") for name, suffix in found]
-    return {name: file for name, file in files if file.exists()} | {SDK: sdk}
+    files = [(name, compiled(build).get(f"lib{name}-{suffix}.rlib")) for name, suffix in found]
+    return {name: file for name, file in files if file} | {SDK: sdk}
 
 
 def compiler_flags(build: Build, without: str = "") -> list[str]:
     externs = [f"--extern={name}={file}" for name, file in libraries(build).items() if name != without]
-    return ["--edition=2024", "--crate-type=lib", f"-Ldependency={build.programs / 'deps'}", *externs]
+    return ["--edition=2024", "--crate-type=lib", *search_flags(build), *externs]
 
 
 def errors(build: Build, lines: Iterable[str]) -> dict[int, str]:
@@ -70,7 +79,7 @@ def first_that_compile(build: Build, choices: list[list[str]]) -> list[str]:
 def documentation(build: Build, crate: str) -> dict:
     """Returns rustdoc's JSON for a crate. The format is unstable, and only `record` reads it."""
     variables = {"RUSTC_BOOTSTRAP": "1", "CARGO_PKG_VERSION": "0.0.0"}
-    if (inputs := libraries(build)[crate]).parent.name == "deps":
+    if (inputs := libraries(build)[crate]).parent.name == "out":
         text = inputs.with_name(f"{inputs.stem.removeprefix('lib')}.d").read_text()
         variables |= dict(re.findall(r"^# env-dep:(\w+)=(.*)$", text, re.MULTILINE))
     with tempfile.TemporaryDirectory() as folder:

@@ -1,7 +1,5 @@
 //! The GPU of a test process. Without a GPU, the driver of `tests/fake-cuda` stands for it.
 
-#![expect(clippy::unwrap_used, reason = "only tests use this, and an unwrap is an assertion there")]
-
 use std::ffi::CString;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::PathBuf;
@@ -46,12 +44,9 @@ pub struct Gpu {
     pub staged: Arc<StagedDevice>,
 }
 
-/// Returns the path of the library that stands for the driver of a GPU. Cargo has built it for the tests.
+/// Returns the path of the library that stands for the driver of a GPU.
 pub fn fake_driver() -> PathBuf {
-    let program = std::env::current_exe().unwrap();
-    let folder = program.parent().unwrap();
-    let folder = if folder.ends_with("deps") { folder.to_owned() } else { folder.join("deps") };
-    folder.join("libfake_cuda.so")
+    crate::node::binary("libfake_cuda.so")
 }
 
 /// The GPU of this process.

@@ -112,15 +112,18 @@ pub fn transport() -> TransportPreference {
 /// If it was not built.
 pub fn binary(name: &str) -> PathBuf {
     let path = profile_folder().join(name);
-    assert!(path.is_file(), "{} is missing: run `cargo build -p kvkeep-node` (or `make test`) first", path.display());
+    assert!(path.is_file(), "{} is missing: run `make programs` first", path.display());
     path
 }
 
 /// Returns the folder `target/<profile>`.
 fn profile_folder() -> PathBuf {
-    let test = std::env::current_exe().expect("the path of the test program is known");
-    let folder = test.parent().and_then(Path::parent).expect("a test program is in target/<profile>/deps");
-    folder.to_owned()
+    let program = std::env::current_exe().expect("the path of this program is known");
+    let folder = program.parent().expect("a program is in a folder");
+    if !folder.ends_with("out") {
+        return folder.to_owned();
+    }
+    folder.ancestors().nth(4).expect("a test program is in target/<profile>/build/<package>/<hash>/out").to_owned()
 }
 
 /// Returns an address for a node that will be restarted on it. Its port, and the next one for the block protocol, are below

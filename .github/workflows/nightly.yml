@@ -33,7 +33,7 @@ jobs:
     runs-on: ${{ vars.RUNNER || 'ubuntu-24.04' }}
     timeout-minutes: 180
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # The tests create network namespaces and mounts, and keep their caches in /dev/shm.
       options: --privileged --init --shm-size 12g
     env:
@@ -58,6 +58,7 @@ jobs:
         run: |
           git config --system --add safe.directory '*'
           rustup component add clippy rustfmt
+          rustup target add aarch64-unknown-linux-gnu
           ops/deps/install iproute2 python3-dev
           ops/deps/test-tools
           ops/dev/dependency-cache restore

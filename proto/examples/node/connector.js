@@ -59,11 +59,8 @@ function* split(bytes, size) {
   }
 }
 
-// Before Node 20.15, zlib reveals its CRC-32 only in the trailer of gzip.
-const crc32 = zlib.crc32 ?? ((bytes) => zlib.gzipSync(bytes, { level: 0 }).subarray(-8).readUInt32LE());
-
 function checksums(part) {
-  return Array.from(split(part, CHECKSUM_BYTES), (piece) => crc32(piece));
+  return Array.from(split(part, CHECKSUM_BYTES), (piece) => zlib.crc32(piece));
 }
 
 function assemble(chunks) {

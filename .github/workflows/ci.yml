@@ -13,7 +13,7 @@ jobs:
     runs-on: ${{ vars.RUNNER || 'ubuntu-24.04' }}
     timeout-minutes: 150
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # The tests create network namespaces and mounts, and keep their caches in /dev/shm.
       options: --privileged --init --shm-size 12g
     env:

@@ -73,7 +73,7 @@ fn main() -> ExitCode {
     if std::env::args_os().nth(1).is_some_and(|word| word == documents::READ_PDF) {
         return documents::read_pdf().unwrap_or(ExitCode::FAILURE);
     }
-    let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
+    kvkeep_tls::install_provider();
     let args = Args::try_parse().unwrap_or_else(|error| kvkeep_help::exit(&error));
     let result = match &args.command {
         Some(Command::Migrate(migrate)) => commands::migrate(&args.database, migrate),

@@ -115,7 +115,7 @@ impl Reservation {
         let lacking = needed.saturating_sub(share.taken);
         for (index, budget) in self.budgets.iter().enumerate().filter(|_| lacking > 0) {
             let add = |used: u64| used.checked_add(lacking).filter(|sum| *sum <= ceiling(budget.limit));
-            if budget.used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_err() {
+            if budget.used.try_update(Ordering::Relaxed, Ordering::Relaxed, add).is_err() {
                 release(&self.budgets[..index], lacking);
                 let message = format!(
                     "Running requests would hold more than {} bytes. Try again, or raise --max-buffered-bytes.",

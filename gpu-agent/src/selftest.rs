@@ -18,7 +18,7 @@ use kvkeep_client::region::device::{CopyEnd, CopyRun, Device as _, DeviceCopy, D
 use kvkeep_core::{Error, ErrorKind, Result};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
-use rand::{Rng as _, RngCore as _, SeedableRng as _};
+use rand::{Rng as _, RngExt as _, SeedableRng as _};
 use serde::Serialize;
 use tokio::sync::oneshot;
 

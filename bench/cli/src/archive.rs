@@ -76,8 +76,7 @@ pub struct ArchiveCommand {
 /// Runs `kvkeep-bench archive`.
 pub async fn command(command: ArchiveCommand) -> anyhow::Result<bool> {
     command.rounds.check(5)?;
-    // This fails if a provider is installed already.
-    let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
+    kvkeep_tls::install_provider();
     let store = Arc::new(AmazonS3Builder::from_env().with_bucket_name(&command.bucket).build()?);
     let run = ArchiveRun { folder: format!("kvkeep-bench-{:08x}", rand::random::<u32>()), store, command };
     let result = run.measure().await;

@@ -16,7 +16,7 @@ use clap::Args;
 pub use kvkeep_planner::report::write_json;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use serde::Serialize;
 use tokio::task::JoinSet;
 

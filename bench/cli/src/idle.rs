@@ -16,7 +16,7 @@ use kvkeep_client::sessions::{Append, OpenSession, Restore};
 use kvkeep_client::{Call, GetItem, Namespace};
 use kvkeep_core::Durability;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use serde::Serialize;
 
 use crate::blocks::{key, keys, namespace, put_prefix, wrong_bytes};

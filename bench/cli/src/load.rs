@@ -17,7 +17,7 @@ use kvkeep_core::size::ByteSize;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use serde::Serialize;
 
 use crate::blocks::{PUT_BYTES, block, key, namespace, store, wrong_bytes};

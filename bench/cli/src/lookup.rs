@@ -14,7 +14,7 @@ use kvkeep_client::proto::{self, LookupRequest};
 use kvkeep_client::{Call, ClientConfig, LookupQuery, Put, Transport, TransportPreference};
 use kvkeep_core::Durability;
 use prost::Message as _;
-use rand::Rng as _;
+use rand::RngExt as _;
 use serde::Serialize;
 
 use crate::blocks::{any_size_layout, block, key, keys, namespace, put_prefix, store};

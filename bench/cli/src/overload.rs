@@ -24,7 +24,7 @@ use kvkeep_core::ids::LeaseId;
 use kvkeep_core::size::ByteSize;
 use kvkeep_core::{Durability, ErrorKind as CoreKind};
 use parking_lot::Mutex;
-use rand::Rng as _;
+use rand::RngExt as _;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde::Serialize;
 use tokio::task::JoinSet;

@@ -14,7 +14,7 @@ use kvkeep_client::{Call, Client, ClientConfig, GetItem, LookupQuery, Namespace}
 use kvkeep_core::size::ByteSize;
 use kvkeep_core::{Durability, RequestId};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use serde::Serialize;
 
 use crate::blocks::{key, keys, namespace, put_prefix, try_put};

@@ -12,7 +12,7 @@ use kvkeep_bench::compare::Report;
 use kvkeep_bench::policy::{PolicyCommand, measure};
 use public_traces::public_trace;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 #[derive(Parser)]
 struct Flags {

@@ -51,7 +51,7 @@ impl Gateways {
             HAS_PANICKED.store(true, Ordering::Relaxed);
             report(panic);
         }));
-        let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
+        kvkeep_tls::install_provider();
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let folder = TempDir::new().unwrap();
         let stream = Arc::new(Mutex::new(stream_of(&samples(EVENTS)[0])));

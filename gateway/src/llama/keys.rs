@@ -27,11 +27,11 @@ pub struct Keys<'a> {
 impl<'a> Keys<'a> {
     pub fn new(owner: &str, tokens: &'a [u32]) -> Self {
         let root = key_of(&[0; 32], b'i', owner.as_bytes());
-        let next = |parent: &mut Bytes, block: &[u32]| {
+        let next = |parent: &mut Bytes, block: &[u32; BLOCK_TOKENS]| {
             *parent = key_of(parent, b'b', &to_bytes(block));
             Some(parent.clone())
         };
-        Self { blocks: tokens.chunks_exact(BLOCK_TOKENS).scan(root.clone(), next).collect(), root, tokens }
+        Self { blocks: tokens.as_chunks::<BLOCK_TOKENS>().0.iter().scan(root.clone(), next).collect(), root, tokens }
     }
 
     /// Returns the key of the end of a slot that contained the first `length` tokens.

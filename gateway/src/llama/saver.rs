@@ -150,7 +150,7 @@ impl ActiveRequest {
                 let (least, most) = self.usage.cached.map_or((certain, self.reuse.most), |cached| (cached, cached));
                 let end = if prompt.is_empty() { tokens.len() } else { common.saturating_sub(OPENING_TOKENS) };
                 let mut content = before.continued(tokens, most);
-                content.add_places([least..=end.max(least)].into_iter());
+                content.add_places(std::iter::once(least..=end.max(least)));
                 if self.usage.cached.is_some() || self.reuse.least == most {
                     content.infer_request(
                         most,

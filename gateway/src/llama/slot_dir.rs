@@ -140,7 +140,7 @@ impl Folder {
         let file = self.lock_file_of(&format!("{}adapters", self.scope))?;
         let nonce = number_of(&[process.as_bytes()]);
         let noted = file.read().filter(|record| record.nonce == nonce);
-        let owner = Some(scales).filter(|_| noted.is_none_or(|record| record.owner == Some(scales)));
+        let owner = noted.is_none_or(|record| record.owner == Some(scales)).then_some(scales);
         if noted.is_none_or(|record| record.owner != owner) {
             file.write(Record { owner, nonce, digest: 0, spoiled_from: None })?;
         }

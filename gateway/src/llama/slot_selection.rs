@@ -261,7 +261,8 @@ impl SlotSelector<'_> {
             return (record.and_then(|record| record.owner), slot.known.content.clone());
         }
         let may_be_spoiled = self.behavior.spoils_recalled_windows() && saved.last.first > 0;
-        let unknown = Content { places: vec![0..=tokens.len()], unobserved_below: tokens.len(), ..Content::default() };
+        let anywhere = 0..=tokens.len();
+        let unknown = Content { places: vec![anywhere], unobserved_below: tokens.len(), ..Content::default() };
         let remembered = self.instance.history.recognize(tokens, self.owner).filter(|_| !was_used);
         let (owner, mut content) = match (remembered, record.filter(|record| record.describes(tokens))) {
             (Some((owner, content)), _) => (Some(owner), content),

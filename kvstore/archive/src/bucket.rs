@@ -537,8 +537,7 @@ fn cloud_store(
     fn shared(store: impl ObjectStore) -> Arc<dyn ObjectStore> {
         Arc::new(store)
     }
-    // This fails if a provider is installed already.
-    let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
+    kvkeep_tls::install_provider();
     let retry = RetryConfig { max_retries: MAX_RETRIES, retry_timeout: RETRY_TIMEOUT, ..RetryConfig::default() };
     let timeouts = timeouts.iter().copied();
     Some(match scheme {

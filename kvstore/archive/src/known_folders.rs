@@ -60,7 +60,7 @@ impl KnownFolders {
     pub fn hold(&mut self, folder: Scope, is_deleted: bool) -> FolderHold {
         let known = self.folders.entry(folder).or_default();
         known.is_unused = false;
-        let began_with = Some(known.deletions.load(Ordering::SeqCst)).filter(|_| !is_deleted);
+        let began_with = (!is_deleted).then_some(known.deletions.load(Ordering::SeqCst));
         FolderHold { folder, deletions: Arc::clone(&known.deletions), began_with, indexes: HashMap::new() }
     }
 

@@ -341,7 +341,7 @@ impl ObjectBuilder {
         let mut head = [&MAGIC[..], &[version, u8::from(self.key.is_some())], &[0; Seal::BYTES + 4]].concat();
         serde_json::to_writer(&mut head, description).expect("JSON can represent all fields");
         head.push(b'\n');
-        let mut head = postcard::to_extend(&self.index, head).expect("postcard can represent all fields");
+        postcard::to_extend(&self.index, &mut head).expect("postcard can represent all fields");
         if let Some(key) = &self.key {
             let seal = key.encrypt(&mut head[FIXED_BYTES..]);
             head[SEAL_AT..CRC_AT].copy_from_slice(&seal.to_bytes());

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use rand::Rng as _;
+use rand::RngExt as _;
 
 /// Limits of retries. Only calls that can be repeated without harm are retried.
 #[derive(Clone, Copy, Debug, PartialEq)]

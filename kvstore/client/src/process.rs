@@ -14,7 +14,7 @@ use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd, RawFd};
 use std::sync::atomic::{AtomicBool, AtomicPtr, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use rand::TryRngCore as _;
+use rand::TryRng as _;
 use rustix::fs::FileType;
 
 /// Maximum number of tracked sockets: 64 gRPC connections, 64 block connections, and the same number of connections
@@ -92,7 +92,7 @@ fn number_of(socket: u64) -> RawFd {
 /// generator in this process would return the same numbers in all forked children.
 pub(crate) fn fresh_instance() -> kvkeep_core::InstanceId {
     let mut id = [0; 16];
-    if rand::rngs::OsRng.try_fill_bytes(&mut id).is_err() {
+    if rand::rngs::SysRng.try_fill_bytes(&mut id).is_err() {
         id[..4].copy_from_slice(&std::process::id().to_le_bytes());
         id[8..].copy_from_slice(&rand::random::<u64>().to_le_bytes());
     }

@@ -156,7 +156,7 @@ pub fn choose_node(piece: NewPiece, own: MemberId, tier_bytes: u64, costs: &[(Me
 #[cfg(test)]
 mod tests {
     use rand::rngs::StdRng;
-    use rand::{Rng as _, SeedableRng as _};
+    use rand::{RngExt as _, SeedableRng as _};
 
     use super::*;
     use crate::seeds::seeds;

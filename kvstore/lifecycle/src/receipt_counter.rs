@@ -145,7 +145,7 @@ impl ReceiptCounter {
                 }
             };
             let now = self.update(conclude).await?;
-            *lacked = Some(lacks(&now)).filter(|_| now.claim == before.claim);
+            *lacked = (now.claim == before.claim).then_some(lacks(&now));
             if *lacked == Some(now.missing) {
                 break;
             }

@@ -14,7 +14,7 @@ use kvkeep_memory::cold_sums::cold_sums;
 use kvkeep_tiers::dram::Pinned;
 use kvkeep_tiers::io::IoBuf;
 use kvkeep_tiers::nvme::padded;
-use rand::Rng as _;
+use rand::RngExt as _;
 
 use super::read_coalescing::ReadOutcome;
 use super::storage::expected;

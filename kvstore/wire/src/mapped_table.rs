@@ -52,8 +52,8 @@ impl Record {
         out[8] = self.status.code();
         out[9] = self.reason.map_or(0, MissReason::code);
         out[12..16].copy_from_slice(&length.to_le_bytes());
-        for (to, word) in out[16..].chunks_exact_mut(8).zip([file, offset, entry, version, generation]) {
-            to.copy_from_slice(&word.to_le_bytes());
+        for (to, word) in out[16..].as_chunks_mut().0.iter_mut().zip([file, offset, entry, version, generation]) {
+            *to = word.to_le_bytes();
         }
         out
     }

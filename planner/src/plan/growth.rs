@@ -2,7 +2,7 @@
 
 use kvkeep_core::RequestInfo;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use crate::blocks::PrefixId;
 use crate::trace::line::MAX_INPUT_TOKENS;

@@ -9,7 +9,7 @@
 
 use kvkeep_core::{PolicyKind, Tier};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::engine_lru;
 use super::settings::{Setting, Setup};

@@ -50,7 +50,7 @@ impl Journal {
     pub fn add(&mut self, key: u64, result: SimulationResult) -> anyhow::Result<()> {
         if let Some((path, file)) = &mut self.file {
             // JSON would not keep the last digit of a number.
-            let text = hex::encode(postcard::to_stdvec(&(key, &result))?);
+            let text = hex::encode(postcard::to_vec(&(key, &result))?);
             // The line break comes first, because a killed run can have left half a line.
             let line = format!("\n{:08x}{text}", crc32fast::hash(text.as_bytes()));
             file.write_all(line.as_bytes()).with_context(|| format!("cannot write {}", path.display()))?;

@@ -10,7 +10,7 @@ use anyhow::{anyhow, bail, ensure};
 use kvkeep_core::{RequestInfo, RequestKind};
 use kvkeep_input::{printable_lines, text, units};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
 

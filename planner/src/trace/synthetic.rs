@@ -6,7 +6,7 @@ use std::collections::BinaryHeap;
 
 use kvkeep_core::{RequestInfo, RequestKind};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::{Request, SessionId, Source, Workload};
 use crate::blocks::PrefixId;

@@ -47,7 +47,7 @@ impl Permit {
         bytes: usize,
     ) -> Option<Self> {
         let add = |to: &AtomicUsize, n: usize, max: usize| {
-            to.fetch_update(Ordering::AcqRel, Ordering::Acquire, |now| now.checked_add(n).filter(|sum| *sum <= max))
+            to.try_update(Ordering::AcqRel, Ordering::Acquire, |now| now.checked_add(n).filter(|sum| *sum <= max))
                 .is_ok()
         };
         if !add(requests, 1, max_requests) {

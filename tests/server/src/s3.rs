@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use kvkeep_waiting::eventually_blocking;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use tempfile::TempDir;
 
 use crate::node::{address_to_keep, disk_folder};

@@ -13,7 +13,7 @@ use kvkeep_client::{Call, Client, Error, ErrorKind, GetItem, Namespace, PartOutc
 use kvkeep_core::{Durability, ErrorKind as CoreKind, RequestId};
 use kvkeep_waiting::stretched;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use crate::layouts::TOKENS_PER_KEY;
 use crate::ledger::{block, hex};

@@ -15,7 +15,7 @@ use kvkeep_client::{Call, Client, Error, ErrorKind, GetItem, Namespace, PartOutc
 use kvkeep_core::{Durability, ErrorKind as CoreKind, GroupId, KvLayout, MissReason, RankId, RequestId, Tier};
 use kvkeep_waiting::stretched;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use crate::raw::Raw;
 use crate::{layouts, payload};

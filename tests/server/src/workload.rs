@@ -10,7 +10,7 @@ use kvkeep_client::{Call, Client, Error, ErrorKind, GetItem, LookupQuery, Namesp
 use kvkeep_core::{Durability, ErrorKind as CoreKind, KvLayout, MissReason, PartStatus, RequestId};
 use kvkeep_waiting::stretched;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use crate::ledger::{Fate, Ledger, MAX_PART_BYTES, block, part_bytes};
 use crate::{layouts, payload};

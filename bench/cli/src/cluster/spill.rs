@@ -9,7 +9,7 @@ use anyhow::{Context as _, ensure};
 use kvkeep_client::{Call, Client, GetItem, LookupQuery, Namespace, Put};
 use kvkeep_core::Durability;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use rustix::process::{Pid, setpriority_process};
 use serde::Serialize;
 

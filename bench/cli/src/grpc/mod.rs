@@ -13,7 +13,7 @@ use anyhow::{Context, ensure};
 use bytes::Bytes;
 use clap::Args;
 use kvkeep_core::size::ByteSize;
-use rand::Rng as _;
+use rand::RngExt as _;
 use serde::Serialize;
 
 use crate::blocks::{any_size_layout, key, keys};

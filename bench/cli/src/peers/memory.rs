@@ -31,8 +31,8 @@ impl Memory {
     /// Fills the memory. It has the same contents in every process.
     pub fn new() -> Arc<Self> {
         let mut source = pages(BLOCKS * BLOCK_BYTES);
-        source.chunks_exact_mut(BLOCK_BYTES).zip(0..).for_each(|(block, n)| fill(Seed::nth(n), block));
-        let sums = source.chunks_exact(BLOCK_BYTES).map(ChunkSums::of).collect();
+        source.as_chunks_mut::<BLOCK_BYTES>().0.iter_mut().zip(0..).for_each(|(block, n)| fill(Seed::nth(n), block));
+        let sums = source.chunks(BLOCK_BYTES).map(ChunkSums::of).collect();
         let landing = (0..BLOCKS).map(|_| Mutex::new(pages(BLOCK_BYTES))).collect();
         Arc::new(Self { source: Bytes::from_owner(source), sums, landing })
     }

@@ -205,7 +205,7 @@ fn client(
             }
             Operation::Get => {
                 let range = at * BLOCK_BYTES..(at + batch) * BLOCK_BYTES;
-                let (items, mut into) = (items(), buffer[range].chunks_exact_mut(BLOCK_BYTES).collect::<Vec<_>>());
+                let (items, mut into) = (items(), buffer[range].chunks_mut(BLOCK_BYTES).collect::<Vec<_>>());
                 began = Instant::now();
                 let got = runtime.block_on(namespace.get_into(&items, &mut into, None, &call))?;
                 ensure!(got.iter().all(|g| g.is_hit() && g.len == BLOCK_BYTES), "a get did not return all blocks");

@@ -275,9 +275,9 @@ impl Replay {
         let mut tally = self.tally();
         tally.put_latency.note(began.elapsed());
         let (mut outcomes, mut refused) = (outcomes.into_iter(), None);
-        for i in from..to {
+        for (i, &id) in (from..).zip(&request.blocks[from..to]) {
             for ((group, rank), outcome) in options.layout.parts_at(i as u32).zip(outcomes.by_ref()) {
-                let block = PartName { id: request.blocks[i], group, rank };
+                let block = PartName { id, group, rank };
                 match outcome {
                     PartOutcome::Stored { version, durability } => {
                         tally.parts_stored += 1;

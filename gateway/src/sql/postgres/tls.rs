@@ -29,7 +29,8 @@ pub fn connector(parameters: &Parameters) -> Result<MakeRustlsConnect> {
     versions.extend((parameters.get("ssl_max_protocol_version") != Some("TLSv1.2")).then_some(&TLS13));
     versions.extend((parameters.get("ssl_min_protocol_version") != Some("TLSv1.3")).then_some(&TLS12));
     ensure!(!versions.is_empty(), "ssl_min_protocol_version is above ssl_max_protocol_version");
-    let builder = ClientConfig::builder_with_protocol_versions(&versions)
+    let builder = ClientConfig::builder_with_provider(kvkeep_tls::provider())
+        .with_protocol_versions(&versions)?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(ServerVerifier::new(parameters)?));
     let identity = match parameters.get("sslcert") {
@@ -99,12 +100,7 @@ impl ServerVerifier {
         ensure!(!roots.is_empty(), "there is no root certificate to verify the database: set sslrootcert");
         // Anybody can get a certificate from a public authority, so only its name proves anything.
         let checks_name = trusts_system || mode == Some("verify-full");
-        Ok(Self {
-            roots,
-            own_roots,
-            checks_name,
-            algorithms: ring::default_provider().signature_verification_algorithms,
-        })
+        Ok(Self { roots, own_roots, checks_name, algorithms: kvkeep_tls::provider().signature_verification_algorithms })
     }
 }
 

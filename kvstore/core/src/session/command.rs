@@ -381,7 +381,7 @@ impl SessionCommand {
     /// Encodes a command for the log.
     pub fn encode(&self) -> Vec<u8> {
         // This fails only for types that postcard does not support, and none of these is one.
-        postcard::to_extend(self, vec![VERSIONS.current]).unwrap_or_default()
+        postcard::to_vec(&(VERSIONS.current, self)).unwrap_or_default()
     }
 
     /// Decodes a command from the log.

@@ -17,7 +17,7 @@ const ACK: ReplicaAck = ReplicaAck { node: MemberId::FIRST, gc_epoch: 1 };
 pub(crate) fn session_head(fields: &[u8]) -> Option<Vec<u8>> {
     type Beginning = (SessionId, TenantId, WeightsVersion, bool);
     let ((beginning, old), rest) = postcard::take_from_bytes::<(Beginning, OldDurability)>(fields).ok()?;
-    let mut head = postcard::to_extend(&(beginning, Durability::from(old)), Vec::new()).ok()?;
+    let mut head = postcard::to_vec(&(beginning, Durability::from(old))).ok()?;
     head.extend(rest);
     Some(head)
 }

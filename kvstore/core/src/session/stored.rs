@@ -99,11 +99,11 @@ pub(super) fn head(id: &SessionId, s: &Session) -> Vec<u8> {
     let head = (id, s, s.manifest.len(), s.token_blocks.len() as u32, s.tokens, &s.replicas);
     // As in `encode`.
     if s.is_redated() {
-        return postcard::to_extend(&(head, &s.residence, s.ttl_start), vec![HEADS.current]).unwrap_or_default();
+        return postcard::to_vec(&(HEADS.current, head, &s.residence, s.ttl_start)).unwrap_or_default();
     }
     match s.residence == Residence::default() {
-        true => postcard::to_extend(&head, vec![2]).unwrap_or_default(),
-        false => postcard::to_extend(&(head, &s.residence), vec![3]).unwrap_or_default(),
+        true => postcard::to_vec(&(2u8, head)).unwrap_or_default(),
+        false => postcard::to_vec(&(3u8, head, &s.residence)).unwrap_or_default(),
     }
 }
 
@@ -151,7 +151,7 @@ pub(super) fn read_run(value: &[u8]) -> Result<Vec<Digest>> {
 
 pub(super) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
     // This fails only for types that postcard does not support, and none of these is one.
-    postcard::to_extend(value, vec![VALUES.current]).unwrap_or_default()
+    postcard::to_vec(&(VALUES.current, value)).unwrap_or_default()
 }
 
 pub(super) fn decode<'a, T: Deserialize<'a>>(value: &'a [u8]) -> Result<T> {

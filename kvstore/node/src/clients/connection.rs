@@ -304,9 +304,7 @@ impl Instances {
     }
 
     fn add(self: &Arc<Self>, via: Via, budget: ConnectionBudget, max: u32) -> Option<Arc<Connection>> {
-        self.count_of(budget)
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| (n < max).then_some(n + 1))
-            .ok()?;
+        self.count_of(budget).try_update(Ordering::Relaxed, Ordering::Relaxed, |n| (n < max).then_some(n + 1)).ok()?;
         self.open.fetch_add(1, Ordering::Relaxed);
         let hello_by = tokio::time::Instant::now() + HELLO_TIMEOUT;
         let (hello, crowded_out, instances) = (OnceLock::new(), CancellationToken::new(), Arc::clone(self));

@@ -26,7 +26,7 @@ pub(super) async fn find_members(cluster: Arc<Cluster>, mut seeds: Vec<String>) 
     seeds.retain(|seed| *seed != cluster.identity.address);
     let searching = async {
         let mut pause = FIRST_PAUSE;
-        for round in 0_usize.. {
+        for round in 0..=usize::MAX {
             tokio::time::sleep(pause).await;
             let is_complete = {
                 let nodes = cluster.nodes.read();

@@ -13,7 +13,7 @@ use kvkeep_tests::blocks::store;
 use kvkeep_tests::payload;
 use kvkeep_waiting::eventually;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::hosts::{CARDS, Host, Network, QUEUE_PAIRS, stop};
 

@@ -7,7 +7,7 @@ use std::{mem, ptr, slice};
 
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::sync::Notify;
 
 use crate::device::{Exposure, MemoryOwner, OnCompletion, WorkRequest};

@@ -4,7 +4,7 @@ use std::task::{Context, Poll, Waker};
 use kvkeep_rdma::faulty::{Fabric, FabricCounts, FabricFaults};
 use kvkeep_rdma::{ErrorKind, ProbeBuffer, ReadTarget, RemoteAddress, Result, read_to_vec};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::seeds::seeds;
 use crate::slots::{Slot, connected, pattern};

@@ -64,7 +64,7 @@ fn rotate(row: &mut [f32], token: usize) {
     const PAIRS: usize = HEAD_VALUES / 2;
     for pair in 0..PAIRS {
         let (sin, cos) = (token as f32 * 500_000f32.powf(-(pair as f32) / PAIRS as f32)).sin_cos();
-        for head in row.chunks_exact_mut(HEAD_VALUES) {
+        for head in row.as_chunks_mut::<HEAD_VALUES>().0 {
             let (a, b) = (head[pair], head[pair + PAIRS]);
             (head[pair], head[pair + PAIRS]) = (a * cos - b * sin, a * sin + b * cos);
         }

@@ -141,8 +141,15 @@ fn problem(key: &CertifiedKey, at: UnixTime) -> Option<CertificateError> {
     }
 }
 
-fn provider() -> Arc<CryptoProvider> {
+/// Returns the cryptography of all TLS connections. It has no post-quantum key exchange.
+#[expect(deprecated, reason = "the data keys use ring too, and aws-lc would be a second library for cryptography")]
+pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
+}
+
+/// Gives [`provider`] to the libraries that take the default of the process, unless it has one already.
+pub fn install_provider() {
+    let _ = Arc::unwrap_or_clone(provider()).install_default();
 }
 
 fn read([cert, key]: &[PathBuf; 2], settings: [&'static str; 2]) -> Result<CertifiedKey> {

@@ -1,4 +1,4 @@
-use std::os::fd::{AsFd as _, OwnedFd};
+use std::os::fd::OwnedFd;
 
 use kvkeep_core::cancel_flag::{begin_copy, end_copy, is_settled, revoke};
 use kvkeep_core::checksum::ChunkSums;

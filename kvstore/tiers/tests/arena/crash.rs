@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use kvkeep_core::ids::TenantId;
 use kvkeep_tiers::dram::{Arena, ArenaConfig};
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use crate::common::{KIB, MIB, assert_adds_up, assert_holds, folder, meta, payload, put};
 
@@ -37,7 +37,7 @@ fn child_that_stores_until_it_is_killed() {
     })
     .unwrap();
     let mut out = std::io::stdout().lock();
-    for n in next.. {
+    for n in next..=u64::MAX {
         let (tenant, len) = part(n);
         let slot = loop {
             match put(&arena, tenant, n, len) {

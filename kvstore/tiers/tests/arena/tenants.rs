@@ -7,7 +7,7 @@ use kvkeep_core::SlotRef;
 use kvkeep_core::ids::TenantId;
 use kvkeep_tiers::dram::{Arena, ArenaConfig, Purpose, ReclaimHint, Reserved, UNIT_BYTES};
 use kvkeep_waiting::patience;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use crate::common::{KIB, MIB, assert_adds_up, files, folder, meta, open_empty, reclaim, reserve};
 

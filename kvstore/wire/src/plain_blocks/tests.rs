@@ -3,9 +3,9 @@ use std::process::Command;
 use bytes::BytesMut;
 use kvkeep_proto::v1::Envelope;
 use tokio::io::AsyncWriteExt as _;
+use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use tokio_rustls::rustls::{ServerConfig, crypto};
 
 use super::*;
 use crate::frame;
@@ -19,7 +19,7 @@ const NEW_CERTIFICATE: &str = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P
 async fn connection(window: usize) -> (WriteHalf, FrameReader) {
     let pem = Command::new("openssl").args(NEW_CERTIFICATE.split_whitespace()).output().unwrap().stdout;
     let chain = vec![CertificateDer::from_pem_slice(&pem).unwrap()];
-    let builder = ServerConfig::builder_with_provider(Arc::new(crypto::ring::default_provider()));
+    let builder = ServerConfig::builder_with_provider(kvkeep_tls::provider());
     let builder = builder.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
     let mut config = builder.with_single_cert(chain, PrivateKeyDer::from_pem_slice(&pem).unwrap()).unwrap();
     // The client never reads them.

@@ -150,7 +150,7 @@ impl Hub {
 }
 
 async fn get(url: Url, authorization: Option<HeaderValue>) -> anyhow::Result<Option<Vec<u8>>> {
-    let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
+    kvkeep_tls::install_provider();
     let hub = url.origin().ascii_serialization();
     let has_token = authorization.is_some();
     let is_config = Path::new(url.path()).ends_with(CONFIG_FILES[0]);

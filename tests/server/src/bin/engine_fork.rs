@@ -9,8 +9,6 @@
 //! ```
 //! A wrong result is a panic. The test notices it because the expected output does not come.
 
-#![expect(clippy::unwrap_used, reason = "a test: an unwrap is an assertion")]
-
 use std::io::Read as _;
 use std::os::fd::AsRawFd as _;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -6,8 +6,6 @@
 //! ```
 //! A wrong byte is a panic. The test notices that the program has ended by itself.
 
-#![expect(clippy::unwrap_used, reason = "a test: an unwrap is an assertion")]
-
 use std::time::Duration;
 
 use kvkeep_client::{Call, Client, ClientConfig, GetItem, Put, PutBlock};
@@ -15,7 +13,7 @@ use kvkeep_core::Tier;
 use kvkeep_tests::gpu::{EngineMemory, Place};
 use kvkeep_tests::{layouts, payload};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 const BYTES: usize = 256 << 10;
 /// Number of blocks that all prompts have together. The tier has memory for fewer.

@@ -8,7 +8,7 @@ use kvkeep_tests::cluster::Cluster;
 use kvkeep_tests::{Node, Options, rounds, seed};
 use kvkeep_waiting::eventually;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use crate::idle::{RECORDS_LEAVE, all_leave, large};
 use crate::support::*;

@@ -1,7 +1,5 @@
 //! Tests of the archive, backups and encryption, with real servers and `kvkeepctl`. Those in `s3` need MinIO: `make test-archive`.
 
-#![expect(clippy::unwrap_used, reason = "a failed step fails its test")]
-
 mod backup_commands;
 mod backups;
 mod bad_storage;

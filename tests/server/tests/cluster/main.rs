@@ -20,8 +20,6 @@
 //! - `readiness` tests that the next node may go as soon as all are ready.
 //! - `restarts` tests that no call fails while nodes restart one by one.
 
-#![expect(clippy::unwrap_used, reason = "all code here is a test, where an unwrap is an assertion")]
-
 mod addresses;
 mod clocks;
 mod connections;

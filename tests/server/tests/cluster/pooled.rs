@@ -11,7 +11,7 @@ use kvkeep_tests::blocks::found;
 use kvkeep_tests::cluster::Cluster;
 use kvkeep_tests::{Options, payload};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::shared_cache::lookup_until;
 use super::spread::{PATIENT, counter, engines, load, put, wait_for};

@@ -13,7 +13,7 @@ use kvkeep_tests::raw_block::{RawBlock, register};
 use kvkeep_tests::{Node, Options, layouts, leaks, payload, seed};
 use kvkeep_waiting::in_time;
 use rand::rngs::StdRng;
-use rand::{Rng as _, RngCore as _, SeedableRng as _};
+use rand::{Rng as _, RngExt as _, SeedableRng as _};
 use rustix::fs::{FallocateFlags, MemfdFlags, SealFlags};
 
 const BYTES: usize = 1 << 20;

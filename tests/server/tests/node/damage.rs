@@ -12,7 +12,7 @@ use kvkeep_core::{Durability, MissReason, Tier};
 use kvkeep_tests::{Node, Options, layouts, leaks, payload};
 use kvkeep_waiting::eventually;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::restart::forget_memory;
 

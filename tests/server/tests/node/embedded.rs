@@ -12,7 +12,7 @@ use kvkeep_core::Durability;
 use kvkeep_tests::{layouts, leaks, node, payload, rounds, seed};
 use kvkeep_waiting::{eventually, eventually_blocking, eventually_within, stretched};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use rustix::process::{Pid, Signal, kill_process};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use tempfile::TempDir;

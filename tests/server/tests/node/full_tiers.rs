@@ -6,7 +6,7 @@ use kvkeep_core::{Durability, ErrorKind};
 use kvkeep_tests::{Node, Options, layouts, leaks, payload};
 use kvkeep_waiting::patience;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::{found, is_refused, put_of};
 

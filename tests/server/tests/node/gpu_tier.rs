@@ -20,7 +20,7 @@ use kvkeep_tests::node::{binary, disk_folder};
 use kvkeep_tests::{Node, Options, layouts, payload, rounds, seed};
 use kvkeep_waiting::{eventually, eventually_blocking};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use rustix::process::{Pid, Signal, kill_process};
 
 const ENGINES: usize = 3;

@@ -9,7 +9,7 @@ use kvkeep_tests::raw::Raw;
 use kvkeep_tests::{Node, Options, layouts, payload};
 use kvkeep_wire::sessions::{SavePort, save};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 /// Takes the steps of a save for a durable session.
 struct Steps(Sessions, Call);

@@ -8,7 +8,7 @@ use kvkeep_tests::ledger::Account;
 use kvkeep_tests::workload::{self, Workload};
 use kvkeep_tests::{Node, Options, leaks};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 /// Number of clients.
 const CLIENTS: u64 = 2;

@@ -24,8 +24,6 @@
 //! - `sessions` tests sessions, and `session_loop` their survival of crashes.
 //! - `shared_blocks` has many clients that store the same blocks while the server fails.
 
-#![expect(clippy::unwrap_used, reason = "all code here is a test, where an unwrap is an assertion")]
-
 mod access;
 mod bad_input;
 mod block_wire;

@@ -7,7 +7,7 @@ use kvkeep_tests::powercut::{Cut, PowerCut};
 use kvkeep_tests::workload::Workload;
 use kvkeep_tests::{Node, Options};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::kill_loop::{check, nothing_leaked, work};
 

@@ -6,7 +6,7 @@ use kvkeep_client::{Call, GetItem, LookupQuery, PartOutcome, Put, PutBlock, PutP
 use kvkeep_core::{Durability, GroupId, KvLayout, MissReason, PartStatus, RankId, SizeRule};
 use kvkeep_tests::{Node, Options, layouts, payload};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 /// Returns a random size that the layout allows.
 fn size(rule: SizeRule, rng: &mut StdRng) -> usize {

@@ -10,7 +10,7 @@ use kvkeep_tests::powercut::{Cut, PowerCut};
 use kvkeep_tests::sessions::{Done, Seen, SessionWork, namespace};
 use kvkeep_tests::{Node, Options, leaks};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 /// Number of clients.
 const CLIENTS: u64 = 3;

@@ -10,7 +10,7 @@ use kvkeep_tests::raw::Raw;
 use kvkeep_tests::shared_blocks::{Contender, Kept, NAMESPACE, layout, other_keys, store_over_grpc};
 use kvkeep_tests::{Node, Options, leaks, payload};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 /// Number of clients.
 const CLIENTS: u64 = 8;

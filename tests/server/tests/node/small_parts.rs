@@ -8,7 +8,7 @@ use kvkeep_client::{Call, GetItem, Namespace, Put, PutBlock, Region};
 use kvkeep_core::{Durability, MissReason};
 use kvkeep_tests::{Node, Options, layouts, leaks, payload};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 const MAX_BYTES: usize = 20_000;
 

@@ -14,7 +14,7 @@ use kvkeep_waiting::{eventually, patience};
 use kvkeep_wire::mapped_table;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;

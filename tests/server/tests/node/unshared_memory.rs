@@ -9,7 +9,7 @@ use kvkeep_core::{Durability, MissReason, Tier};
 use kvkeep_tests::{Node, Options, layouts, leaks, payload};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 /// Not a multiple of a page or of a checksum's chunk.
 pub(super) const BYTES: usize = (3 << 19) + 77;
@@ -172,7 +172,7 @@ async fn random_puts_into_full_dram_store_what_is_new_whether_or_not_the_server_
         let mut stored = std::collections::HashSet::new();
         for _ in 0..12 {
             let count = random.random_range(2..12);
-            let keys = Vec::from_iter(all.choose_multiple(&mut random, count).cloned());
+            let keys = Vec::from_iter(all.sample(&mut random, count).cloned());
             let outcomes = ns.put_from(&Put { unordered: true, ..put_of(&keys) }, &Call::default()).await.unwrap();
             assert_eq!(outcomes.len(), count);
             for (key, outcome) in keys.into_iter().zip(outcomes) {

@@ -330,7 +330,7 @@ async fn send_heartbeats(server: &Server, node: MemberId, peer: &Peer, to: Arc<S
 /// Asks the entries of `--join` and one reached node for the addresses of the others, while a member is missing.
 async fn find_members(server: Arc<Server>) {
     let mut pause = FIRST_SEARCH_PAUSE;
-    for round in 0_usize.. {
+    for round in 0..=usize::MAX {
         server.world().sleep(pause).await;
         let reached = reached_nodes(&server);
         if !reached.is_empty() && reached.len() == server.connections.0.lock().len() {

@@ -46,7 +46,7 @@ impl Witness {
 
 /// What a server says about its process.
 pub fn describe(server: &Server) -> Process {
-    let mark = Some(server.witness.starts().mark()).filter(|_| server.cluster.bug != Some(Bug::UnmarkedFolders));
+    let mark = (server.cluster.bug != Some(Bug::UnmarkedFolders)).then_some(server.witness.starts().mark());
     Process { start: server.start, mark }
 }
 

@@ -6,7 +6,6 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::Context as _;
-use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use tokio_rustls::rustls::{
@@ -49,7 +48,7 @@ impl Write for Buffered {
 pub fn connect(socket: TcpStream, cert: &Path) -> anyhow::Result<StreamOwned<ClientConnection, Buffered>> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(cert).context("the certificate")?)?;
-    let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+    let config = ClientConfig::builder_with_provider(kvkeep_tls::provider())
         .with_safe_default_protocol_versions()?
         .with_root_certificates(roots)
         .with_no_client_auth();
@@ -61,7 +60,7 @@ pub fn connect(socket: TcpStream, cert: &Path) -> anyhow::Result<StreamOwned<Cli
 pub fn server(cert: &Path, key: &Path) -> anyhow::Result<Arc<ServerConfig>> {
     let cert = CertificateDer::from_pem_file(cert).context("the certificate")?;
     let key = PrivateKeyDer::from_pem_file(key).context("the key of the certificate")?;
-    let config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
+    let config = ServerConfig::builder_with_provider(kvkeep_tls::provider())
         .with_safe_default_protocol_versions()?
         .with_no_client_auth()
         .with_single_cert(vec![cert], key)?;

@@ -25,8 +25,8 @@ fn wait<T>(future: impl Future<Output = T>) -> T {
 /// A buffer of `pages` pages. Every 8 bytes have `tag` and their position.
 fn filled(pages: usize, tag: u32) -> IoBuf {
     let mut buf = IoBuf::alloc(pages * PAGE);
-    for (n, word) in buf.as_mut_slice().chunks_exact_mut(8).enumerate() {
-        word.copy_from_slice(&(u64::from(tag) << 32 | n as u64).to_le_bytes());
+    for (n, word) in buf.as_mut_slice().as_chunks_mut().0.iter_mut().enumerate() {
+        *word = (u64::from(tag) << 32 | n as u64).to_le_bytes();
     }
     buf
 }

@@ -7,7 +7,7 @@ use kvkeep_core::{Durability, ErrorKind};
 use kvkeep_tests::powercut::{Cut, PowerCut};
 use kvkeep_tests::{Node, Options, payload};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::super::is_refused;
 use super::{namespace, open, sweep};

@@ -48,10 +48,10 @@ impl Ranks {
     /// Orders by index; for equal ones by age, oldest bucket first, then by class.
     pub(super) fn new(index: &HitRates) -> Self {
         let mut order: Vec<(f32, usize, u16)> = Vec::with_capacity(CELLS);
-        for class in 0..CLASSES {
-            for bucket in 0..BUCKETS {
+        for (class, rates) in index.iter().enumerate() {
+            for (bucket, &rate) in rates.iter().enumerate() {
                 let id = ClassId(class as u8);
-                order.push((index[class][bucket], BUCKETS - bucket, cell(id, bucket) as u16));
+                order.push((rate, BUCKETS - bucket, cell(id, bucket) as u16));
             }
         }
         order.sort_unstable_by(|a, b| a.0.total_cmp(&b.0).then(a.1.cmp(&b.1)).then(a.2.cmp(&b.2)));

@@ -58,7 +58,7 @@ impl Engine {
         );
         let mut headers = HeaderMap::from_iter([(VIA, VIA_GATEWAY)]);
         if let Some(key) = std::env::var("KVKEEP_ENGINE_KEY").ok().filter(|key| !key.trim().is_empty()) {
-            let value = HeaderValue::try_from(format!("Bearer {}", key.trim()));
+            let value = HeaderValue::from_bytes(format!("Bearer {}", key.trim()).as_bytes());
             let mut value = value.context("KVKEEP_ENGINE_KEY has a character that a header cannot contain")?;
             value.set_sensitive(true);
             headers.insert(AUTHORIZATION, value);

@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import openai
 import pytest
 from programs import Gateway, eventually
+from raw_http import send
 from scripted_engine import CRASH, MODEL, WAIT, arguments, call
 
 SCHEMA = {"type": "object", "properties": {"zip": {"type": "string"}, "city": {"type": "string"}}}
@@ -265,6 +266,14 @@ def test_a_client_that_disconnects_cancels_its_request(client, engine, route, is
             engine.waiting.wait(5)
     assert engine.cancelled.wait(30)
     assert client.get(f"/conversations/{conversation.id}/items", cast_to=object)["data"] == []
+
+
+def test_a_session_and_the_engines_key_can_be_in_any_script(engine, server):
+    request = {"model": MODEL, "messages": [{"role": "user", "content": "hi"}]}
+    with Gateway(engine.url, server.endpoint, environment={"KVKEEP_ENGINE_KEY": "clé"}) as gateway:
+        send(gateway, "/v1/chat/completions", request, {"X-Session-ID": "会话".encode()})
+    sent = [engine.headers[-1].get(name, "").encode("latin-1").decode() for name in ("X-Session-ID", "Authorization")]
+    assert sent == ["会话", "Bearer clé"]
 
 
 def test_chat_completions_pass_through(client, engine):

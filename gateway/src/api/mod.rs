@@ -173,7 +173,7 @@ impl Caller {
 
     /// A session's id is not the client's to choose if tenants share the engine, or if an erasure must find it.
     fn engine_session(&self, gateway: &Gateway) -> Option<HeaderValue> {
-        self.session.as_ref().filter(|_| !self.has_tenants() && gateway.database.is_none())?.try_into().ok()
+        self.session.as_ref().filter(|_| !self.has_tenants() && gateway.database.is_none())?.as_bytes().try_into().ok()
     }
 
     fn engine_headers(&self, gateway: &Gateway) -> HeaderMap {

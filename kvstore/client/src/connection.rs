@@ -78,8 +78,9 @@ impl CallerMetadata {
             texts.push(("authorization", format!("Bearer {token}")));
         }
         let entry = |(key, text): (&'static str, String)| {
-            let mut value: MetadataValue<Ascii> =
-                text.parse().map_err(|_| Error::config("the token has characters that HTTP headers do not allow"))?;
+            // Only the conversion from bytes accepts characters beyond ASCII.
+            let mut value = MetadataValue::<Ascii>::try_from(text.as_bytes())
+                .map_err(|_| Error::config("the token has characters that HTTP headers do not allow"))?;
             value.set_sensitive(true);
             Ok((key, value))
         };
@@ -321,7 +322,7 @@ impl GrpcConnection {
                 .keep_alive_while_idle(true);
         }
         let endpoint = endpoint
-            .user_agent(config.name.clone())
+            .user_agent(config.name.as_bytes())
             .map_err(|e| Error::config("the client's name has characters that HTTP headers do not allow").caused_by(e))?
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)

@@ -145,6 +145,13 @@ async fn a_black_hole_ends_at_the_deadline() {
 }
 
 #[tokio::test]
+async fn a_token_and_a_name_can_be_in_any_script() {
+    let (fake, addr) = Fake::start().await;
+    Fake::client(&addr, |c| (c.token, c.name) = (Some("clé-鍵".into()), "moteur-é".into())).await;
+    assert_eq!(fake.state.lock().tokens.iter().collect::<Vec<_>>(), ["Bearer clé-鍵"]);
+}
+
+#[tokio::test]
 async fn the_token_goes_with_every_call() {
     let (fake, addr) = Fake::start().await;
     let (_, ns) = Fake::client(&addr, |c| c.token = Some("t0ken".into())).await;

@@ -165,7 +165,7 @@ impl Fake {
         act: impl FnOnce(&mut State, Req) -> Result<Rep, Status>,
     ) -> Result<Response<Rep>, Status> {
         if let Some(token) = request.metadata().get("authorization") {
-            self.state.lock().tokens.insert(token.to_str().unwrap().to_owned());
+            self.state.lock().tokens.insert(str::from_utf8(token.as_encoded_bytes()).unwrap().to_owned());
         }
         let peer = request.remote_addr().unwrap_or(UNIX_PEER);
         self.call(method, peer, request.into_inner(), act).await.map(Response::new)

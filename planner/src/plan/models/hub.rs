@@ -110,7 +110,7 @@ impl Hub {
         else {
             return Ok(None);
         };
-        let mut header = HeaderValue::from_str(&format!("Bearer {}", token.trim()))
+        let mut header = HeaderValue::from_bytes(format!("Bearer {}", token.trim()).as_bytes())
             .map_err(|_| anyhow!("the token in HF_TOKEN or {} must be a single line", file.display()))?;
         header.set_sensitive(true);
         Ok(Some(header))

@@ -59,6 +59,8 @@ ITEMS = {
     "computer_call_output": {"output": {"type": "computer_screenshot", "image_url": URL}},
     "tool_search_call": {"arguments": {"query": RENT}},
     "tool_search_output": {"tools": TOOLS},
+    "clock_call": {"call_id": RENT},
+    "clock_call_output": {"output": RENT},
     "code_interpreter_call": {"code": RENT},
     "file_search_call": {"results": [{"text": RENT}]},
     "mcp_approval_request": {"arguments": RENT},

@@ -18,7 +18,7 @@ BREAKS = {
         ("proto/kvkeep/v1/types.proto", None, 'option go_package = "gone/v1";', '"go_package" changed from "gone/v1"'),
     ],
     "rust_sdk": [
-        ("sdk.rs", "Client>::server_epoch(", "Client>::gone(", "Client::server_epoch: no function"),
+        ("sdk.rs", "Client>::server_epoch(", "Client>::gone(", "Client::server_epoch: no associated function"),
         (
             "sdk.rs",
             f"-> {SDK}::ErrorKind {{ <{SDK}::Error>",

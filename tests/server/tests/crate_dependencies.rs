@@ -22,7 +22,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("kvkeep-verbs", &["kvkeep-rdma"]),
     ("kvkeep-payload", &["kvkeep-core"]),
     ("kvkeep-memory", &["kvkeep-core"]),
-    ("kvkeep-archive", &["kvkeep-codec", "kvkeep-core", "kvkeep-crypto", "kvkeep-rate"]),
+    ("kvkeep-archive", &["kvkeep-codec", "kvkeep-core", "kvkeep-crypto", "kvkeep-rate", "kvkeep-tls"]),
     ("kvkeep-branch-ids", &["kvkeep-core"]),
     ("kvkeep-lifecycle", &["kvkeep-archive", "kvkeep-branch-ids", "kvkeep-core", "kvkeep-crypto", "kvkeep-turns"]),
     ("kvkeep-tiers", &["kvkeep-codec", "kvkeep-core", "kvkeep-crypto", "kvkeep-memory", "kvkeep-rocks"]),
@@ -56,7 +56,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
         ],
     ),
     ("kvkeep-agent", &["kvkeep-client", "kvkeep-help", "kvkeep-input", "kvkeep-wire", "kvkeep-core", "kvkeep-proto"]),
-    ("kvkeep-planner", &["kvkeep-charts", "kvkeep-help", "kvkeep-input", "kvkeep-core"]),
+    ("kvkeep-planner", &["kvkeep-charts", "kvkeep-help", "kvkeep-input", "kvkeep-tls", "kvkeep-core"]),
     (
         "kvkeep-bench",
         &[
@@ -69,6 +69,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "kvkeep-deprecated",
             "kvkeep-payload",
             "kvkeep-tiers",
+            "kvkeep-tls",
         ],
     ),
     // The interface of the client has types of core.

@@ -1,9 +1,8 @@
-// future-clock preloads this before libfaketime, and so keeps from it four calls that need no shift.
+// future-clock preloads this before libfaketime, and so keeps from it three calls that need no shift.
 //
 // While jemalloc initializes itself, it reads a monotonic clock and creates a condition variable. libfaketime intercepts both calls
 // and allocates memory at its first use, so the server, the gateway and rustc would deadlock before `main`.
-// jemalloc's background thread can ask for the time of day while libfaketime initializes itself. The shift would then be counted
-// from 1970 for the whole life of the process.
+// That variable loses its attributes here, and future-clock turns off the background thread that would wait on it.
 // libfaketime also shifts the end of a sleep on the monotonic clock, so that Python's `time.sleep` would fail with EINVAL.
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -11,7 +10,6 @@
 #include <pthread.h>
 #include <stdatomic.h>
 #include <sys/syscall.h>
-#include <sys/time.h>
 #include <time.h>
 #include <unistd.h>
 
@@ -20,14 +18,6 @@ static atomic_bool is_faketime_ready;
 // The loader initializes preloaded libraries from the last to the first.
 __attribute__((constructor)) static void after_faketime(void) {
     is_faketime_ready = 1;
-}
-
-int gettimeofday(struct timeval *time, void *zone) {
-    if (!is_faketime_ready) {
-        return syscall(SYS_gettimeofday, time, zone);
-    }
-    __typeof__(gettimeofday) *faketime = dlsym(RTLD_NEXT, "gettimeofday");
-    return faketime(time, zone);
 }
 
 int clock_gettime(clockid_t clock, struct timespec *time) {
@@ -47,7 +37,7 @@ int clock_nanosleep(clockid_t clock, int flags, const struct timespec *time, str
 }
 
 int pthread_cond_init(pthread_cond_t *condition, const pthread_condattr_t *attributes) {
-    if (attributes == NULL) {
+    if (attributes == NULL || !is_faketime_ready) {
         *condition = (pthread_cond_t)PTHREAD_COND_INITIALIZER;
         return 0;
     }

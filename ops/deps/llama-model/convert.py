@@ -14,9 +14,16 @@ from typing import Any
 import gguf
 import numpy as np
 import numpy.typing as npt
-from huggingface_hub import hf_hub_download
+from huggingface_hub import constants, hf_hub_download
 
 Tensor = npt.NDArray[np.float32]
+MAX_TIMEOUT_SECONDS = 24 * 3600
+
+
+def limit_timeouts() -> None:
+    """A slow mirror's users set these to years, but httpcore2 passes them to epoll, which refuses more than 24 days."""
+    constants.HF_HUB_ETAG_TIMEOUT = min(constants.HF_HUB_ETAG_TIMEOUT, MAX_TIMEOUT_SECONDS)
+    constants.HF_HUB_DOWNLOAD_TIMEOUT = min(constants.HF_HUB_DOWNLOAD_TIMEOUT, MAX_TIMEOUT_SECONDS)
 
 
 def read_json(model: str, name: str) -> Any:
@@ -97,4 +104,5 @@ def convert(model: str, output: str) -> None:
 
 
 if __name__ == "__main__":
+    limit_timeouts()
     convert(*sys.argv[1:])

@@ -130,6 +130,9 @@ def _request(random, arguments):
     if "enable_prompt_embeds" in arguments:
         # For embeddings, vLLM penalizes the token ids that another request has left in its batch.
         params.pop("repetition_penalty", None)
+    if "enable_prompt_embeds" in arguments and "async_scheduling" in arguments:
+        # While steps overlap, those ids include the placeholder -1, with which any penalty ends vLLM alone.
+        params = {name: value for name, value in params.items() if not name.endswith("_penalty")}
     if "speculative_config" in arguments:
         # Whether a request samples through the rejection sampler depends on the others in its step.
         params = {name: value for name, value in params.items() if name not in ("n", "temperature")}

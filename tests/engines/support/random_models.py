@@ -127,7 +127,7 @@ def families(random: Random) -> dict[str, tuple[str, dict[str, Any]]]:
         "kimi_linear": ("KimiLinear", kimi | {"routed_expert_hidden_size": pick(None, 2048), "num_shared_experts": 1}),
         "kimi_k31": (
             "KimiK31ForConditionalGeneration",
-            {"text_config": kimi | {"q_lora_rank": 1536, "dsa_config": indexer}},
+            {"text_config": kimi | {"q_lora_rank": 1536, "dsa_config": indexer, "mla_use_output_gate": True}},
         ),
         "bailing_moe_v3_vl": ("BailingMoeV3VLForConditionalGeneration", {"text_config": ling}),
         "glm5_next_text": ("Glm5Next", glm | {"index_kpool": 4, "linear_num_heads": pick(8, 16)}),

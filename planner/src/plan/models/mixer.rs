@@ -80,10 +80,9 @@ impl Mixer {
         let key = global("global_head_dim")?.map_or_else(|| head_size(config), Ok)?;
         let heads = config.number("num_attention_heads")?.unwrap_or(kv_heads);
         let value = config.number("v_head_dim")?.unwrap_or(key);
-        let has_gate = config.flag("attn_output_gate").unwrap_or(config.get("linear_num_key_heads").is_some());
         self.caches.push(LayerCache { reach, values: kv_heads * (key + value), heads: kv_heads, ..Default::default() });
         self.operations = heads * (key + value);
-        self.projections = (heads + kv_heads) * (key + value) + if has_gate { heads * value } else { 0.0 };
+        self.projections = (heads + kv_heads) * (key + value) + gate_size(config, heads, value);
         self.shape = format!("{kv_heads} KV heads of size {key}");
         // Inkling also keeps the inputs of four short convolutions, in heads whose size is a power of 2.
         if let Some(tokens) = config.number("sconv_kernel_size")? {
@@ -117,7 +116,8 @@ impl Mixer {
         let block = if config.get("sliding_window").is_some() { 64.0 * pooled } else { 128.0 };
         self.caches.push(LayerCache { reach, values, bytes, block, ..Default::default() });
         self.operations = queries + heads * value;
-        self.projections = query_rank.unwrap_or(queries) + rank + rotary + heads * value;
+        self.projections =
+            query_rank.unwrap_or(queries) + rank + rotary + heads * value + gate_size(config, heads, value);
         self.inner_parameters = query_rank.unwrap_or(0.0) * queries + rank * heads * (plain + value);
         self.shape = format!("{} latent values (MLA)", rank + rotary);
         Ok(())
@@ -208,6 +208,16 @@ impl Mixer {
         self.caches.push(LayerCache { reach: Reach::State, bytes, is_packed: is_packed(config), ..Default::default() });
         self.projections += projections;
         Ok(())
+    }
+}
+
+/// Returns the number of factors by which a gate multiplies the attention's output: one for each value or head, or none.
+fn gate_size(config: &ModelConfig, heads: f64, value: f64) -> f64 {
+    let has_gate = config.flag("attn_output_gate").unwrap_or(config.get("linear_num_key_heads").is_some());
+    match config.text("gating_type") {
+        _ if !has_gate => 0.0,
+        Some("headwise") => heads,
+        _ => heads * value,
     }
 }
 

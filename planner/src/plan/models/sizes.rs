@@ -421,6 +421,23 @@ mod tests {
     }
 
     #[test]
+    fn the_gate_of_the_attention_counts_among_the_parameters() {
+        let active = |config: Value| values(&config)[1];
+        let of_beam = active(llama(json!({ "model_type": "beam" }))) - active(llama(json!({})));
+        assert_eq!(of_beam, 80.0 * 8192.0 * 64.0 * 128.0);
+        for (more, for_each_head) in [
+            (json!({ "model_type": "hy_v4" }), 128.0),
+            (json!({ "model_type": "hy_v4_flash" }), 128.0),
+            (json!({ "model_type": "hy_v4", "gating_type": "headwise" }), 1.0),
+            (json!({ "model_type": "hy_v4", "gated_mla": false }), 0.0),
+            (json!({ "mla_use_output_gate": true }), 128.0),
+        ] {
+            let of_gates = active(deepseek(more.clone())) - active(deepseek(json!({})));
+            assert_eq!(of_gates, 61.0 * 7168.0 * 128.0 * for_each_head, "{more}");
+        }
+    }
+
+    #[test]
     fn layers_can_differ_or_share_their_cache() {
         let layer = 8.0 * 128.0 * 4.0;
         for (more, layers) in [

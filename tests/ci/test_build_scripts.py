@@ -40,6 +40,8 @@ def test_a_fresh_checkout_gets_the_cached_dependencies_and_runs_its_own_code(tmp
         assert done.returncode == 0, done.stderr
 
     cache(one, "restore")
+    # The lints put their Python environment there before cargo runs, and cargo tags only a folder that it has made.
+    (one / "target").mkdir()
     assert "Compiling itoa" in call("cargo", "run", cwd=one).stderr
     cache(one, "save")
     cache(two, "restore")

@@ -23,6 +23,7 @@ def shared_cache_cases():
     """Yields the name of each case, its function, and the arguments after the folders."""
     for delay_ms in (0, 5, 20):
         yield f"spread, round trip {2 * delay_ms} ms", shared_cache.spread, [delay_ms]
+        yield f"spread with defaults, round trip {2 * delay_ms} ms", shared_cache.spread_with_defaults, [delay_ms]
     yield "hanging holder", shared_cache.hanging_holder, []
     yield "engine fails over", shared_cache.failover, []
     yield "voters", shared_cache.voters, []

@@ -18,20 +18,20 @@ PROMPTS = 100
 MAX_BLOCKS = 200
 MAX_PIECES = 6
 ADVERTISED_S = 1
-MIN_FOUND = 0.99
+PATIENT = "[cluster]\nlookup_timeout_ms = 10000\nsilence_timeout_ms = 10000\n"
+"""With the default timeouts, a late answer is a miss, so the machine's speed would decide what a single call finds."""
 
 
-def start(places, delays_ms, block_bytes=BLOCK_BYTES, **sizes):
-    nodes = Nodes(Hosts(places[1], delays_ms), *places)
+def start(places, delays_ms, block_bytes=BLOCK_BYTES, configuration="", **sizes):
+    nodes = Nodes(Hosts(places[1], delays_ms), *places, configuration)
     nodes.start_all(**sizes)
     # These engines only use nodes that run, and on a busy machine those can be silent for longer than the default.
     settings = nodes.token, block_bytes, TOKENS_PER_BLOCK
     return nodes, [Engine(nodes.endpoint(host), *settings, liveness_timeout=10) for host in nodes.hosts.all]
 
 
-def spread(places, delay_ms):
-    """The pieces of each prompt are on random nodes, and its lookup skips a random number of blocks."""
-    _, engines = start(places, [delay_ms, 0, 0])
+def scatter_prompts(engines):
+    """Puts the pieces of each prompt on random nodes. Returns the keys of each from a random block on."""
     draw = random.Random(1)
     prompts = []
     for number in range(PROMPTS):
@@ -42,19 +42,44 @@ def spread(places, delay_ms):
             assert put.all_kept, put.error
         prompts.append(keys[draw.randrange(len(keys)) :])
     time.sleep(ADVERTISED_S)
-    found = 0
-    loaded = 0
-    seconds = []
-    for keys in prompts:
-        began = time.monotonic()
-        prefix = engines[0].namespace.lookup(keys, lease=10)
-        seconds.append(time.monotonic() - began)
-        found += prefix.prefix_blocks
-        loaded += engines[0].get(keys[: prefix.prefix_blocks], lease=prefix.lease_id)
-    total = sum(map(len, prompts))
-    median = sorted(seconds)[PROMPTS // 2]
-    print(f"found {found} and loaded {loaded} of {total} blocks, median lookup {median * 1e3:.1f} ms")
-    assert loaded >= MIN_FOUND * total
+    return prompts
+
+
+def load(engine, keys):
+    """Returns the number of blocks that a lookup finds and a get then delivers."""
+    prefix = engine.namespace.lookup(keys, lease=10)
+    return engine.get(keys[: prefix.prefix_blocks], lease=prefix.lease_id)
+
+
+def spread(places, delay_ms):
+    """Nodes that wait for each other deliver every block at the first attempt."""
+    _, engines = start(places, [delay_ms, 0, 0], configuration=PATIENT)
+    prompts = scatter_prompts(engines)
+    lengths = [len(keys) for keys in prompts]
+    loaded = [load(engines[0], keys) for keys in prompts]
+    print(f"loaded {sum(loaded)} of {sum(lengths)} blocks")
+    assert loaded == lengths
+
+
+def spread_with_defaults(places, delay_ms):
+    """The default timeouts allow for the round trip, so that a prompt is only missed if a node answers late."""
+    _, engines = start(places, [delay_ms, 0, 0])
+    late = 0
+    for keys in scatter_prompts(engines):
+        if load(engines[0], keys) < len(keys):
+            late += 1
+            wait_until(lambda keys=keys: load(engines[0], keys) == len(keys), f"the prompt of {keys[0]} is loaded")
+    print(f"loaded {PROMPTS - late} of {PROMPTS} prompts at the first attempt")
+
+
+def lease_all(engine, keys):
+    """Repeats a lookup until it finds all keys, and returns its lease."""
+
+    def attempt():
+        prefix = engine.namespace.lookup(keys, lease=30)
+        return prefix.prefix_blocks == len(keys) and prefix.lease_id
+
+    return wait_until(attempt, f"the prompt of {keys[0]} is found")
 
 
 def hanging_holder(places):
@@ -65,15 +90,13 @@ def hanging_holder(places):
     for blocks, has_copy in itertools.product((4, 256), (False, True)):
         keys = keys_of(f"{blocks}-{has_copy}", blocks)
         engines[1].put(keys)
-        time.sleep(2 * ADVERTISED_S)
-        prefix = engines[0].namespace.lookup(keys, lease=30)
-        assert prefix.prefix_blocks == blocks
+        lease = lease_all(engines[0], keys)
         if has_copy:
             engines[2].put(keys)
         time.sleep(ADVERTISED_S)
         nodes.processes[1].send_signal(signal.SIGSTOP)
         began = time.monotonic()
-        hits = engines[0].namespace.get_into(keys, buffers[:blocks], lease=prefix.lease_id).hits
+        hits = engines[0].namespace.get_into(keys, buffers[:blocks], lease=lease).hits
         print(f"\n  {hits} of {blocks} blocks after {(time.monotonic() - began) * 1e3:.0f} ms", end="")
         nodes.processes[1].send_signal(signal.SIGCONT)
         assert memoryview(memory)[: hits * LARGE_BYTES] == b"".join(map(engines[0].payload, keys[: blocks * has_copy]))

@@ -280,7 +280,9 @@ fn model(plan: &Plan) -> String {
     let [token, active, weights] =
         ["model.token_bytes", "model.active_parameters", "model.weight_bytes"].map(|name| chosen.sheet.show(name));
     let stored = (chosen.setup[Setting::StoredRatio] != 1.0).then(|| Unit::Bytes.show(chosen.setup.cached_bytes()));
-    let stored = stored.map_or(String::new(), |bytes| format!(" ({bytes} with this workload's windows and states)"));
+    let has_checkpoints = chosen.setup[Setting::CheckpointBytes] > 0.0;
+    let cause = if has_checkpoints { "windows and states" } else { "full blocks" };
+    let stored = stored.map_or(String::new(), |bytes| format!(" ({bytes} with this workload's {cause})"));
     let numbers = format!("{token} of KV cache per token{stored}, {active} active parameters and {weights} of weights");
     let Some(model) = &plan.model else { return format!("It has {numbers}.") };
     let recognized = model.recognized.as_ref().map_or(String::new(), |facts| format!(" ({facts})"));

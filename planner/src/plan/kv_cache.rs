@@ -1,6 +1,6 @@
 //! The KV cache of a model as vLLM lays it out, and the share of it that the connector stores.
 //!
-//! Full attention is stored for every block. Windows and recurrent states are stored at checkpoints: where a prompt ends or branches off
+//! Full attention is stored for every full block. Windows and recurrent states are stored at checkpoints: where a prompt ends or branches off
 //! an earlier one, and where the next turn continues an answer. A hit in the engine's own cache can make fewer.
 
 use std::collections::{HashMap, HashSet};
@@ -12,6 +12,8 @@ use crate::trace::prepared::Prepared;
 
 /// The connector also keeps the windows of a prompt without this many of its last tokens.
 const UNSTABLE_TOKENS: u32 = 16;
+/// The smallest block of vLLM, in tokens. Plans disregard the few tokens after a prompt's last full block of this size.
+const SMALL_BLOCK: f64 = 16.0;
 
 /// The tokens before a hit for which a layer needs its cache.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Deserialize)]
@@ -38,8 +40,10 @@ pub struct LayerCache {
     pub bytes: f64,
     /// Ranks among which it can be divided, beyond which they store copies. 0: each has all of it, and only one stores it.
     pub heads: f64,
-    /// Its kernel needs blocks of at least this many tokens.
+    /// Beside windows or states, its kernel needs blocks of at least this many tokens.
     pub block: f64,
+    /// The same in any model.
+    pub min_block: f64,
     /// A state of Kimi K3.1, which has no padding.
     pub is_packed: bool,
 }
@@ -63,8 +67,8 @@ impl EngineLayout {
         let state = states.iter().copied().map(bytes).fold(0.0, f64::max);
         let page = attention.iter().copied().map(on_all_ranks).reduce(f64::max);
         let is_plain = caches.iter().all(|cache| cache.reach == Reach::All);
-        let unit =
-            block.unwrap_or(if is_plain { 16.0 } else { caches.iter().map(|cache| cache.block).fold(64.0, f64::max) });
+        let usual = if is_plain { SMALL_BLOCK } else { caches.iter().map(|cache| cache.block).fold(64.0, f64::max) };
+        let unit = block.unwrap_or_else(|| caches.iter().map(|cache| cache.min_block).fold(usual, f64::max));
         // vLLM enlarges the blocks until a state fits into a page of attention, and pads the state to that.
         let mut block = unit * page.map_or(1.0, |page| (state / page / unit).ceil().max(1.0));
         if states.iter().any(|cache| cache.is_packed) && page.is_some() {
@@ -113,7 +117,8 @@ impl EngineLayout {
 
     /// Returns the stored bytes as a multiple of [`Self::token_bytes`], from the share of the tokens that is stored for each reach.
     pub fn stored_ratio(&self, share: impl Fn(Reach) -> f64) -> f64 {
-        if self.checkpoint_bytes() == 0.0 { 1.0 } else { self.bytes(share).max(1.0) / self.token_bytes() }
+        let stores_every_token = self.checkpoint_bytes() == 0.0 && self.block <= SMALL_BLOCK;
+        if stores_every_token { 1.0 } else { self.bytes(share).max(1.0) / self.token_bytes() }
     }
 
     /// Returns the share of the different tokens of a trace for which the caches with a reach are stored.

@@ -83,7 +83,7 @@ settings! {
     TokenBytes "model.token_bytes" Bytes [1.0, 1e9] [1024.0, 2e7] "320KiB" Derived("from --model") "KV cache of one token in all GPUs of an engine, without windows and states.";
     KvBits "model.kv_bits" Count [4.0, 32.0] [4.0, 32.0] "8" Value("16") "Bits of a value in the KV cache of --model. Set 8 for --kv-cache-dtype fp8.";
     CheckpointBytes "model.checkpoint_bytes" Bytes [0.0, 1e15] [1024.0, 1e11] "150MiB" Derived("from --model") "Windows and recurrent states that a hit loads.";
-    StoredRatio "model.stored_ratio" Number [TINY, ANY] [0.1, 1000.0] "1.5" Derived("from --model and the workload") "Stored bytes with windows and states, as a multiple of model.token_bytes.";
+    StoredRatio "model.stored_ratio" Number [TINY, ANY] [0.1, 1000.0] "1.5" Derived("from --model and the workload") "Stored bytes of full blocks, windows and states, as a multiple of model.token_bytes.";
     ActiveParameters "model.active_parameters" Number [1e5, ANY] [1e7, 2e12] "70B" Derived("from --model") "Parameters that compute one token.";
     WeightBytes "model.weight_bytes" Bytes [0.0, 1e15] [1e7, 1e13] "141GB" Derived("from --model") "Memory of the weights.";
     DoublesAt "model.doubles_at" Number [1.0, ANY] [500.0, 1e7] "32000" Derived("from --model") "Length of the context at which a token takes twice as long as the first one.";
@@ -99,7 +99,7 @@ settings! {
     EngineStep "engine.step" Seconds [0.0, 3600.0] [0.0, 0.5] "12ms" Derived("the time to read the active weights") "Time between two tokens of a single short request.";
     EngineBatch "engine.batch" Count [64.0, 1e9] [256.0, 1e6] "8192" Value("8192") "Most tokens in one step: vLLM's --max-num-batched-tokens.";
     EngineClients "engine.clients" Count [0.0, 1024.0] [0.0, 1024.0] "8" Value("0") "Clients of each engine that send a request as soon as they have an answer. 0: requests keep their times.";
-    EngineBlock "engine.block" Count [1.0, 65_536.0] [1.0, 8192.0] "16" Derived("16, or vLLM's size for windows and states") "Tokens of one block of the engine. Each block has a header on NVMe.";
+    EngineBlock "engine.block" Count [1.0, 65_536.0] [1.0, 8192.0] "16" Derived("16, or the size that vLLM needs for the model") "Tokens of one block of the engine. Each block has a header on NVMe.";
     EngineLoad "engine.load" Share [0.01, 1.0] [0.05, 1.0] "50%" Value("50%") "Largest share of its time that an engine should need for prefill. The rest is for decoding.";
     Engines "engines" Count [1.0, MAX_ENGINES] [1.0, MAX_ENGINES] "4" Derived("enough to stay below engine.load without KVKeep") "Engines that serve the workload.";
     Sticky "routing.sticky" Share [0.0, 1.0] [0.0, 1.0] "90%" Value("100%") "Requests that go to the engine of their session. The others go to a random engine.";

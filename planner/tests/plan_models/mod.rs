@@ -4,7 +4,7 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpListener;
 use std::path::Path;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::{bench, figure, skewed};
 
@@ -116,6 +116,26 @@ fn a_configuration_of_only_the_attention_needs_the_parameters() {
     assert!(error.contains("hidden_size is missing") && error.contains("--set model.active_parameters"), "{error}");
     let plan = plan(folder.path(), "config.json --set model.active_parameters=32B", &[]).unwrap();
     assert_eq!(["model.token_bytes", "model.weight_bytes"].map(|name| figure(&plan, name)), [262_144.0, 64e9]);
+}
+
+#[test]
+fn large_blocks_are_stored_only_if_they_are_full() {
+    let folder = tempfile::tempdir().unwrap();
+    let folder = folder.path();
+    let prompts = [1, 2].map(|token| json!({ "time_ms": 1000 * token, "prompt_token_ids": vec![token; 250] }));
+    write(&folder.join("trace.jsonl"), &format!("{}\n{}\n", prompts[0], prompts[1]));
+    write(&folder.join("llama.json"), CONFIG);
+    write(
+        &folder.join("minimax.json"),
+        &CONFIG.replace(r#""llama","#, r#""minimax_m3_vl_text", "index_head_dim": 128,"#),
+    );
+    for (model, block, stored_tokens) in
+        [("llama.json", 16.0, 250.0), ("llama.json --set engine.block=64", 64.0, 192.0), ("minimax.json", 128.0, 128.0)]
+    {
+        let plan = plan(folder, model, &[]).unwrap();
+        assert_eq!(figure(&plan, "engine.block"), block, "{model}");
+        assert_eq!((250.0 * figure(&plan, "model.stored_ratio")).round(), stored_tokens, "{model}");
+    }
 }
 
 #[test]

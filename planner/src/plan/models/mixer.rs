@@ -139,7 +139,8 @@ impl Mixer {
         if !is_skipped && own != "shared" && own != "S" {
             let pooled = config.number("index_kpool")?.unwrap_or(1.0);
             let (bytes, heads) = config.get("kv_lora_rank").map_or((2.0 * size, 1.0), |_| (size + SCALE_BYTES, 0.0));
-            self.caches.push(LayerCache { bytes: bytes / pooled, heads, ..Default::default() });
+            let min_block = if config.family().starts_with("minimax_m3") { 128.0 } else { 0.0 };
+            self.caches.push(LayerCache { bytes: bytes / pooled, heads, min_block, ..Default::default() });
             self.operations = config.number("index_n_heads")?.unwrap_or(1.0) * size / pooled;
         }
         Ok(())

@@ -75,6 +75,8 @@ def families(random: Random) -> dict[str, tuple[str, dict[str, Any]]]:
     muse |= dict.fromkeys(("rms_norm_eps", "post_norm_eps"), 1e-5)
     muse |= dict.fromkeys(("output_multiplier", "qk_scale_factor", "routed_scaling_factor"), 1.0)
     muse |= {"residual_gate_temperature": 1.0, "tie_word_embeddings": False}
+    # vLLM refuses more ranks than KV heads for it.
+    muse |= {"num_key_value_heads": 4}
     sparse = {"index_topk": 2048, "index_head_dim": 128, "index_n_heads": 32}
     dots = {"swa_kv_lora_rank": 1024, "swa_q_lora_rank": 1024, "swa_num_attention_heads": 64, "swa_rope_theta": 1e4}
     dots |= {"swa_qk_nope_head_dim": 192, "swa_qk_rope_head_dim": 64, "swa_v_head_dim": 128}

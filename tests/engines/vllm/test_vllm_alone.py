@@ -103,6 +103,17 @@ def test_a_load_from_vllms_own_host_cache_skips_that_checkpoint_too(folder):
     assert hits == [[0, 256], [320, 0]]
 
 
+def test_vllm_alone_repeats_the_values_of_a_preempted_pooling_request(folder):
+    """If this fails, `Answer.pooled_twice` should go."""
+    preemption = ("reset_prefix_cache", {"reset_running_requests": True})
+    request = {"tokens": prompt(1, 193)}
+    with kinds.start("token_embed", folder, max_num_batched_tokens=150, skip_tokenizer_init=False) as engine:
+        whole = engine.call(in_engine.serve, [request])[0][0][0]
+        preempted = engine.call(in_engine.serve, [request], preemption, 1)[0][0][0]
+    assert (whole.pooled_twice, preempted.pooled_twice) == (0, 150)
+    assert len(preempted.values) * 193 == len(whole.values) * (193 + 150)
+
+
 @pytest.mark.parametrize("kind", ["window", "gated delta"])
 def test_the_rules_notice_a_wrong_kv_cache(folder, server, kind):
     requests = [[{"tokens": prompt(seed, 400), "params": {"max_tokens": 4}}] for seed in (1, 2)]

@@ -51,6 +51,11 @@ class Answer:
         return sum(end - start for start, end in self.spans)
 
     @property
+    def pooled_twice(self):
+        """The tokens whose values vLLM returns twice: a pooling model keeps those from before a preemption."""
+        return self.computed - (self.position - self.cached) if self.was_preempted and not self.tokens else 0
+
+    @property
     def position(self):
         return self.spans[-1][1] if self.spans else 0
 

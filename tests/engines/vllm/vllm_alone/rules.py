@@ -40,7 +40,8 @@ def same_output(kept, alone, rounding, is_cut):
         require((kept.reported is None) == (alone.reported is None), "true cached tokens", kept.reported, *about)
         require(bool(kept.values) == bool(alone.values), "same values", *about)
         # Values for each token begin after the cached ones.
-        require(kept.cached != alone.cached or len(kept.values) == len(alone.values), "same values", *about)
+        has_same_start = kept.cached == alone.cached and kept.pooled_twice == alone.pooled_twice
+        require(not has_same_start or len(kept.values) == len(alone.values), "same values", *about)
         pairs = list(zip(kept.values[::-1], alone.values[::-1], strict=False))
         error = math.hypot(*(a - b for a, b in pairs))
         size = math.hypot(*(b for _, b in pairs))

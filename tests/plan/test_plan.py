@@ -42,6 +42,8 @@ def test_lru_has_the_hit_rates_of_kvcache_simulator(name, unique_blocks, tmp_pat
     # A node has the same number of blocks in 90 % of its DRAM, with 256 bytes more for each. Both programs count the second half.
     sizes = ",".join(str(round((count + 0.5) * (BLOCK_BYTES + 256) / 0.9)) for count in blocks)
     settings = ["engines=1", "engine.cache=0", "engine.block=512", "nvme=0", "warmup=50%"]
+    # Unlike an engine, the simulator also stores the partly filled last block of a prompt.
+    settings.append("model.stored_ratio=1")
     ours = json.loads(
         output_of(
             *(BENCH, "plan", "--trace", trace, "--model", "llama-3.1-8b", "--policy", "lru", "--sweep", f"dram={sizes}", "--json", "-"),

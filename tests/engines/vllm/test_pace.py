@@ -95,6 +95,14 @@ def store(engine, prompts):
     engine.counters.clear()
 
 
+def time_a_prompt(rig, engine):
+    """Lets the engine measure its speed. The write of that prompt must not count when the server measures its disk."""
+    engine.answer(new_text(4097))
+    rig.machine.set_speed(None)
+    rig.wait_for_writes()
+    rig.machine.set_speed(rig.hardware)
+
+
 def slow_down_loads(rig, tokens_per_second):
     rig.machine.set_speed(Hardware(to_gpu=tokens_per_second * rig.model.token_bytes))
 
@@ -147,7 +155,7 @@ def test_four_ranks_load_from_a_disk_that_is_faster_than_computing():
     rig.server.lose_memory()
     rig.restart_server()
     engine = rig.engine(20_000)
-    engine.answer(new_text(4097))
+    time_a_prompt(rig, engine)
     rig.clock.is_paced = True
     jobs = [job for prompt in prompts for job in engine.answer(prompt)]
     check_end(engine, jobs)
@@ -164,7 +172,8 @@ def start_with_disk(count, gpu_tokens, model=LLAMA_8B, **options):
     rig.server.lose_memory()
     rig.restart_server()
     engine = rig.engine(gpu_tokens, **options)
-    for prompt in (new_text(4097), *prompts[:2]):
+    time_a_prompt(rig, engine)
+    for prompt in prompts[:2]:
         engine.answer(prompt)
     engine.forget()
     return rig, engine, prompts[2:]

@@ -127,6 +127,8 @@ impl EngineLayout {
         let block = self.block as u32;
         let reached = self.tokens(reach) as u32 / block;
         let is_window = u32::from(reach != Reach::State);
+        // An answer's last token has no KV cache. With states, the connector does not save the step that produces it either.
+        let unsaved = 1 + u32::from(self.parts.iter().any(|(reach, _)| *reach == Reach::State));
         // Where each prompt and its answer end, by its last full block.
         let mut ends = HashMap::new();
         let mut stored = HashSet::new();
@@ -151,7 +153,8 @@ impl EngineLayout {
                 let id = request.blocks[(((index + 1) * block - 1) / size) as usize];
                 blocks += u64::from(stored.insert((id, index)));
             }
-            ends.extend(last_full(end).zip(Some((end, end.saturating_add(request.info.output_tokens)))));
+            let answered = end.saturating_add(request.info.output_tokens.saturating_sub(unsaved));
+            ends.extend(last_full(end).zip(Some((end, answered))));
         }
         share(blocks * u64::from(block), different)
     }

@@ -93,14 +93,9 @@ def stored_bytes(declared, ranks, requests):
     return in_server() - before
 
 
-@pytest.mark.parametrize("seed", seeds(1))
-@pytest.mark.parametrize("family", families(Random(0)))
-def test_the_plan_has_the_bytes_that_the_connector_stores(family, seed, h100, cases, tmp_path):
-    random = Random(f"{family} {seed}")
-    (name, fields) = families(random)[family]
-    requests = workload(random)
-    ranks = random.choice((1, 2, 4))
-    bits = random.choice((8, 16)) if family in WITH_FP8 else 16
+def compare(family, model, ranks, bits, requests, h100, cases, tmp_path):
+    """Returns the planned bytes and parameters as multiples of the true ones."""
+    (name, fields) = model
     fields = fields | {"architectures": [name if "For" in name else f"{name}ForCausalLM"], "dtype": "bfloat16"}
     h100(declared_layers.write_config, tmp_path, family, fields)
     declared = h100(declared_layers.declare, tmp_path, ranks, "fp8" if bits == 8 else "auto")
@@ -119,4 +114,28 @@ def test_the_plan_has_the_bytes_that_the_connector_stores(family, seed, h100, ca
     ratio = plan["tokens.written"] * plan["model.token_bytes"] * plan["model.stored_ratio"] / stored.result()
     weights = plan["model.weight_bytes"] / 2 / parameters
     print(f"\n{family}, {ranks} ranks, {bits} bits: {ratio:.3f} of the stored bytes, {weights:.3f} of the parameters")
-    assert (ratio, weights) == pytest.approx((1, 1), abs=TOLERANCE), json.dumps(fields)
+    return ratio, weights
+
+
+@pytest.mark.parametrize("seed", seeds(1))
+@pytest.mark.parametrize("family", families(Random(0)))
+def test_the_plan_has_the_bytes_that_the_connector_stores(family, seed, h100, cases, tmp_path):
+    random = Random(f"{family} {seed}")
+    model = families(random)[family]
+    requests = workload(random)
+    ranks = random.choice((1, 2, 4))
+    bits = random.choice((8, 16)) if family in WITH_FP8 else 16
+    ratios = compare(family, model, ranks, bits, requests, h100, cases, tmp_path)
+    assert ratios == pytest.approx((1, 1), abs=TOLERANCE), json.dumps(model)
+
+
+@pytest.mark.parametrize("beyond", [0, 1, 2])
+@pytest.mark.parametrize("family", ["gpt_oss", "lfm2"], ids=["windows", "states"])
+def test_the_plan_has_the_checkpoints_of_an_answer_that_ends_near_a_block(family, beyond, h100, cases, tmp_path):
+    random = Random(0)
+    model = families(random)[family]
+    prompt = text(random, 1000)
+    answer = 1024 + beyond - len(prompt)
+    requests = [(prompt, answer), (prompt + [ANSWER] * answer + text(random, 2000), 1)]
+    ratio, _ = compare(family, model, 1, 16, requests, h100, cases, tmp_path)
+    assert ratio == pytest.approx(1, abs=0.001)

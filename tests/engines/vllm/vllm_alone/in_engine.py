@@ -37,6 +37,10 @@ class Answer:
     """The tokens that vLLM took from its connector each time that it admitted the request."""
     may_store: float = math.inf
     """The tokens that its role and its limits allow it to save."""
+    branch: int = 0
+    """Where vLLM saw its prompt leave the cached ones, and made a checkpoint."""
+    branch_alone: int = 0
+    """The same in the engine without KVKeep."""
 
     @property
     def loaded(self):
@@ -269,6 +273,7 @@ def _recording(scheduler, answers):
         for key in step.num_scheduled_tokens.keys() & answers.keys():
             end = scheduler.requests[key].num_computed_tokens
             answers[key].was_preempted = scheduler.requests[key].num_preemptions > 0
+            answers[key].branch = scheduler.requests[key].shared_prefix_boundary
             answers[key].spans.append((end - step.num_scheduled_tokens[key], end))
         return step
 

@@ -179,11 +179,13 @@ class Pair:
         requests = [generator.resolve(each, self._history) for each in drawn]
         sent = list(map(self._with_image_id, requests))
         try:
-            alone, theirs = self._alone.call(in_engine.serve, sent, how, steps)
+            alone, theirs = self._alone.call(in_engine.serve, sent, how, max(1, steps))
         except AssertionError as error:
             raise _NoReference(error) from None
-        # A load takes steps, so the interruption comes at the same token. An early one meets the load.
-        kept, ours = self._call_kept(in_engine.serve, sent, *((how, 1, theirs[0]) if theirs else ()))
+        # A load takes steps, so the interruption comes at the same token. An early one follows the first step in both
+        # engines, and meets the load.
+        interruption = (how, 1, theirs[0] if steps else 0) if theirs else ()
+        kept, ours = self._call_kept(in_engine.serve, sent, *interruption)
         if theirs and not ours and how != "abort":
             self._control(*how)
         rules.require(not ours or not isinstance(ours[1], str) or ours[1] == theirs[1], "no further failure", ours)
@@ -211,8 +213,11 @@ class Pair:
                 self.totals["loaded"] += ours.loaded
                 self.totals.update(steps=len(ours.spans), computed=ours.computed, computed_alone=theirs.computed)
                 pairs.append((ours, theirs))
-                if self._limits_loads_of_checkpoints(request):
-                    skipped += rules.skipped_checkpoint(ours, theirs, self._since_reset[request.get("cache_salt")])
+                ours.branch_alone = theirs.branch
+                earlier = self._since_reset[request.get("cache_salt")]
+                if not self._limits_loads_of_checkpoints(request):
+                    earlier = [each for each in earlier if each.branch_alone == theirs.cached]
+                skipped += rules.skipped_checkpoint(ours, theirs, earlier)
         self.totals["behind skipped checkpoints"] += skipped
         is_whole = not interruption and all(ours.tokens == theirs.tokens for ours, theirs in pairs)
         rules.no_more_work(pairs, is_whole, skipped)

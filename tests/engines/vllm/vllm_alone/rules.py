@@ -60,7 +60,8 @@ def skipped_checkpoint(kept, alone, earlier):
     """Returns the tokens that a request computes in addition because its checkpoint lies within one of the `earlier` loads.
 
     vLLM gives a connector blocks only for the window or the state at the end of a load, so its own cache lacks the
-    checkpoints that computing would have left. That matters only to a request which may not load them.
+    checkpoints that computing would have left. That matters only to a request which may not load them, or if the
+    server lacks them too: vLLM alone also makes one where a prompt overtakes another one that is being computed.
     """
     hit = alone.cached
     is_skipped = any(

@@ -5,7 +5,7 @@ use std::ops::Range;
 use kvkeep_client::sessions::Append;
 use kvkeep_client::{Call, Namespace};
 use kvkeep_tests::{Node, Options, payload, rounds};
-use kvkeep_waiting::eventually;
+use kvkeep_waiting::{eventually, patience};
 
 use crate::idle::{RECORDS_LEAVE, active, all_leave, large};
 use crate::support::*;
@@ -22,7 +22,9 @@ async fn say(ns: &Namespace, id: &str, range: Range<u64>) {
 async fn assert_text(node: &Node, id: &str, tokens: u64) {
     let sessions = engine(node).await.sessions();
     eventually("it returns", async || sessions.get(id, &patient()).await.is_ok()).await;
-    assert!(sessions.tokens_all(id, &patient()).await.unwrap().ids == text(0..tokens), "the token ids of {id}");
+    // One deadline covers all pages, which can have millions of token ids.
+    let call = Call::default().within(5 * patience());
+    assert!(sessions.tokens_all(id, &call).await.unwrap().ids == text(0..tokens), "the token ids of {id}");
 }
 
 /// `KVKEEP_ROUNDS` sets the number of turns, in steps of 32.

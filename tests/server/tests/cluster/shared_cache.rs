@@ -56,7 +56,7 @@ async fn a_prompt_of_a_million_tokens_is_found_on_another_node() {
     let holder = namespace(&cluster.nodes[0].client().await, &layout).await;
     // On a busy machine, a debug build needs more than the default deadline for so many blocks.
     let (put, patient) =
-        (kvkeep_tests::blocks::put_of(&keys, 1024, Durability::Cached), Call::default().within(patience()));
+        (kvkeep_tests::blocks::put_of(&keys, 1024, Durability::Cached), Call::default().within(5 * patience()));
     assert!(holder.put(&put, &patient).await.unwrap().iter().all(kvkeep_client::PartOutcome::is_kept));
     let ns = namespace(&cluster.nodes[1].client().await, &layout).await;
     assert_eq!(lookup_until(&ns, &keys, 62_500).await.tiers[62_499], Some(Tier::Remote));

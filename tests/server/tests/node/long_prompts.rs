@@ -18,8 +18,9 @@ fn node(limits: &str) -> Node {
     Node::start(Options { dram_bytes: 1 << 30, arguments, limits: limits.into(), ..Options::default() })
 }
 
+/// A debug build needs a good part of the usual time limit for one such call, even on an idle machine.
 fn patient() -> Call {
-    Call::default().within(patience())
+    Call::default().within(5 * patience())
 }
 
 fn whole_query(keys: &[Bytes]) -> LookupQuery {

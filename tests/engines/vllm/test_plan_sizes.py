@@ -42,14 +42,21 @@ def cases():
     started.close()
 
 
+def extended(prompt, random, tokens):
+    """A prompt that ends exactly with a block can get a second checkpoint. The planner disregards that rare case, as
+    many traces have only rounded lengths, but it would be too much among a few requests."""
+    longer = prompt + text(random, tokens)
+    return longer if len(longer) % DEFAULT_BLOCK else longer[:-1]
+
+
 def workload(random):
     """Returns prompts with the lengths of their answers: a chat, and three questions on one document."""
     document = text(random, random.randint(1500, 3000))
     chat = []
     requests = []
     for answer in (random.randint(1, 80), random.randint(1, 300), 1):
-        chat = chat + text(random, random.randint(200, 1800))
-        requests += [(chat, answer), (document + text(random, random.randint(100, 900)), 1)]
+        chat = extended(chat, random, random.randint(200, 1800))
+        requests += [(chat, answer), (extended(document, random, random.randint(100, 900)), 1)]
         chat = chat + [ANSWER] * answer
     return requests
 

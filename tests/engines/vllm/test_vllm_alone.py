@@ -64,6 +64,14 @@ def test_a_rare_sequence_is_answered_as_by_vllm_alone_and_keeps_its_hits(pair, k
     assert pair.totals["loaded"] - before == loaded
 
 
+@pytest.mark.parametrize("how", [("reset_prefix_cache", {"reset_running_requests": True}), ("sleep", {"level": 2})])
+def test_an_engine_that_runs_without_the_cache_can_be_reset_during_a_step(pair, how):
+    request = {"follows": (0, 0), "text": (1, 60), "params": {"max_tokens": 8}}
+    pair.run(
+        0, "full", [("async_scheduling", True), ("enable_prefix_caching", False)], [("interrupt", request, how, 2)]
+    )
+
+
 @pytest.mark.parametrize("is_trusted", [False, True])
 def test_the_failures_of_a_second_connector_leave_no_wrong_blocks(pair, is_trusted):
     steps = []

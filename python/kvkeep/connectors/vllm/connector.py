@@ -115,6 +115,9 @@ class KVKeepConnector(KVConnectorBase_V1, SupportsHMA, metaclass=guard.Guarded):
         except Unsupported as e:
             self._refuse_sessions(str(e))
             log.warning("kvkeep: this engine runs without external cache: %s", e)
+        if engine is not None and self._side is None and engine.has_only(self._kv_transfer_config):
+            # vLLM holds the blocks of running steps for a connector's loads, even if it makes none.
+            engine.before_reset(lambda _: True)
 
     def _refuse_sessions(self, why: str) -> None:
         """Ends an engine that would otherwise answer requests without storing the sessions that its options ask for."""

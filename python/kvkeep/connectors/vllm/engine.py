@@ -263,6 +263,10 @@ class Engine:
         longest = max(tokens, key=tokens.get)
         return max(0, int(self._scheduler.requests[longest].num_computed_tokens - tokens[longest] // 2))
 
+    def has_only(self, transfer_config: Any) -> bool:
+        """Returns whether the connector with this configuration is the engine's only one."""
+        return self.config.kv_transfer_config is transfer_config
+
     def before_reset(self, release: Callable[[bool], bool]) -> None:
         """vLLM refuses to empty its cache while anyone holds a block. `release` is told whether requests are preempted,
         and returns whether all further loads follow the running steps."""

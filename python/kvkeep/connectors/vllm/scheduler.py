@@ -73,7 +73,7 @@ class SchedulerSide:
         self._saves = Saves(shape.stages * shape.workers_per_stage)
         self._handovers = Handovers(binding, options.handover_seconds, options.lease_seconds, self.stats.count)
         # Among several connectors, another one usually hands over.
-        is_alone = engine is None or engine.config.kv_transfer_config is vllm_config.kv_transfer_config
+        is_alone = engine is None or engine.has_only(vllm_config.kv_transfer_config)
         self._may_hand_over = options.save and (is_alone or vllm_config.kv_transfer_config.kv_role == "kv_producer")
         self._requests: dict[str, RequestState] = {}
         self._hints = HintReader(log)

@@ -41,6 +41,7 @@ FIXED_SEED = re.compile(
     r"""for seed in \d+\.\.|seed_from_u64\(\d+\)|['"]seed['"], range\(|Random\(\d+\)(?!\.randbytes)|\(['"]KVKEEP_SEED['"]"""
 )
 KEEPS_ITS_SEED = {
+    "test_the_plan_has_the_checkpoints_of_an_answer_that_ends_near_a_block": "its lengths suit one size of a block",
     "a_page_that_was_not_flushed_is_found_old_new_or_torn": "measures the simulated disk",
     "drawn_values_have_the_given_percentiles": "measures a distribution",
     "the_distance_estimates_the_change_of_the_layers_that_differ_most": "measures an estimate",

@@ -220,7 +220,11 @@ class Pair:
                 skipped += rules.skipped_checkpoint(ours, theirs, earlier)
         self.totals["behind skipped checkpoints"] += skipped
         is_whole = not interruption and all(ours.tokens == theirs.tokens for ours, theirs in pairs)
-        rules.no_more_work(pairs, is_whole, skipped)
+        rules.no_more_work(pairs, is_whole and not any(map(self._drafts_by_chance, requests)), skipped)
+
+    def _drafts_by_chance(self, request):
+        """For a prompt of embeddings, vLLM seeks n-grams in the token ids that an earlier request has left in its row."""
+        return "speculative_config" in self._arguments and "prompt_embeds" in request
 
     def _limits_loads_of_checkpoints(self, request):
         limits = generator.transfer_params(request).keys() & {"kv_load_tiers", "max_load_tokens"}

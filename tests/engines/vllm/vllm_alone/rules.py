@@ -73,6 +73,9 @@ def skipped_checkpoint(kept, alone, earlier):
 def no_more_work(pairs, is_whole, skipped=0):
     """`pairs`: the answers to requests that ran together, of which any can compute what they share. `is_whole`: both
     engines were left to generate the same tokens. `skipped`: see `skipped_checkpoint`."""
+    if skipped and len(pairs) > 1:
+        # A request that falls behind has fewer blocks ready for the others.
+        return
     spans = [(kept.spans[:6], alone.spans[:6]) for kept, alone in pairs]
     spared = sum(kept.cached - alone.cached for kept, alone in pairs if kept.spans and alone.spans)
     require(spared + skipped >= 0, "no shorter hits", spared, spans)

@@ -7,6 +7,7 @@ from statistics import mean
 
 import other_connectors
 from harness import connector
+from testbed.sequences import Violation
 
 from . import generator, in_engine, kinds, options, rules
 from .hit_rate import HitRate
@@ -85,11 +86,18 @@ class Pair:
 
     def _start_kept(self, role):
         self._role = role
+        self._voided_loads = 0
         self._hit_rate = HitRate(self._server)
         ours = self._transfer | {"kv_role": role}
         transfer = self._with_second(ours) if self._second else ours
         self._kept = kinds.start(self._kind, self._folder, transfer, **self._arguments)
         self._hit_rate.add(self._kept.first_answers)
+
+    def _call_alone(self, *arguments):
+        try:
+            return self._alone.call(*arguments)
+        except AssertionError as error:
+            raise _NoReference(error) from None
 
     def _call_kept(self, *arguments):
         try:
@@ -99,7 +107,8 @@ class Pair:
 
     def _check_counters(self):
         counters = self._call_kept(in_engine.counters)
-        rules.require(not counters["errors"] and not counters["load_failures"], "no error of the connector", counters)
+        failures = counters["errors"] + counters["load_failures"] - self._voided_loads
+        rules.require(not failures, "no error of the connector", counters)
         self._hit_rate.check()
 
     def _restart(self, role="kv_both"):
@@ -135,11 +144,21 @@ class Pair:
         longer = {"follows": (-1, generator.MAX_PROMPT), "text": text, "params": drawn["params"]}
         failing = request | {"params": request["params"] | {"extra_args": {"kv_transfer_params": order}}}
         requests = [failing, generator.resolve(longer, self._history)]
+        failures = self._call_kept(in_engine.counters)["load_failures"]
         for batch in [requests] if is_together else [requests[:1], requests[1:]]:
             how = interruption if batch[0] is failing else None
-            served, _ = self._call_kept(in_engine.serve, list(map(self._with_image_id, batch)), how, 2)
+            call = (in_engine.serve, list(map(self._with_image_id, batch)), how, 2)
+            try:
+                served, _ = self._call_kept(*call)
+            except Violation:
+                # A load that the second store loses can end vLLM alone too.
+                self._call_alone(*call)
+                raise
             for each, answers in zip(batch, served, strict=True):
                 self._record(each, answers, is_interrupted=True)
+        if is_together:
+            # vLLM discards a load that continues the blocks which the second store has lost.
+            self._voided_loads += self._call_kept(in_engine.counters)["load_failures"] - failures
         self._wipe()
         self._serve([longer])
 
@@ -178,10 +197,7 @@ class Pair:
     def _serve(self, drawn, how=None, steps=0):
         requests = [generator.resolve(each, self._history) for each in drawn]
         sent = list(map(self._with_image_id, requests))
-        try:
-            alone, theirs = self._alone.call(in_engine.serve, sent, how, max(1, steps))
-        except AssertionError as error:
-            raise _NoReference(error) from None
+        alone, theirs = self._call_alone(in_engine.serve, sent, how, max(1, steps))
         # A load takes steps, so the interruption comes at the same token. An early one follows the first step in both
         # engines, and meets the load.
         interruption = (how, 1, theirs[0] if steps else 0) if theirs else ()
@@ -215,12 +231,17 @@ class Pair:
                 pairs.append((ours, theirs))
                 ours.branch_alone = theirs.branch
                 earlier = self._since_reset[request.get("cache_salt")]
+                shifted = rules.shifted_checkpoint(ours, theirs, others, self._interval_of_states())
                 if not self._limits_loads_of_checkpoints(request):
                     earlier = [each for each in earlier if each.branch_alone == theirs.cached]
-                skipped += rules.skipped_checkpoint(ours, theirs, earlier)
+                skipped += shifted or rules.skipped_checkpoint(ours, theirs, earlier)
         self.totals["behind skipped checkpoints"] += skipped
         is_whole = not interruption and all(ours.tokens == theirs.tokens for ours, theirs in pairs)
         rules.no_more_work(pairs, is_whole and not any(map(self._drafts_by_chance, requests)), skipped)
+
+    def _interval_of_states(self):
+        has_states = "mamba_cache_mode" in self._arguments
+        return self._arguments.get("prefix_cache_retention_interval") if has_states else None
 
     def _drafts_by_chance(self, request):
         """For a prompt of embeddings, vLLM seeks n-grams in the token ids that an earlier request has left in its row."""

@@ -70,6 +70,14 @@ def skipped_checkpoint(kept, alone, earlier):
     return max(0, hit - kept.cached) if is_skipped else 0
 
 
+def shifted_checkpoint(kept, alone, others, interval):
+    """The same for a recurrent state at a multiple of the `interval`, which vLLM keeps only if a step happens to end
+    there. Loads and branches move the ends of steps. `others`: all other requests of this tenant."""
+    hit = alone.cached
+    ends = {end for each in others if each.prompt[:hit] == kept.prompt[:hit] for _, end in each.spans}
+    return max(0, hit - kept.cached) if interval and hit % interval == 0 and hit not in ends else 0
+
+
 def no_more_work(pairs, is_whole, skipped=0):
     """`pairs`: the answers to requests that ran together, of which any can compute what they share. `is_whole`: both
     engines were left to generate the same tokens. `skipped`: see `skipped_checkpoint`."""

@@ -26,7 +26,7 @@ use parking_lot::Mutex;
 
 use crate::backoff::SessionBackoff;
 use crate::branches;
-use crate::departure_check::DepartureCheck;
+use crate::departure_check::{Departure, DepartureCheck};
 use crate::locator::Locator;
 use crate::ownership::Ownership;
 use crate::ports::{DurableSpace, LifecycleEvent, Ports};
@@ -440,6 +440,14 @@ impl Departures {
             }
             self.ownership.check().await?;
             ports.archive.idle_mark.write().await?;
+            // Another round may have let a session leave meanwhile. If it has returned since, its receipt would count twice.
+            ready.retain(|Departure { leaving, .. }| {
+                let returned_ms = ports.stored(&leaving.name).map(|now| now.residence.returned_ms);
+                returned_ms == Some(leaving.properties.residence.returned_ms)
+            });
+            if ready.is_empty() {
+                continue;
+            }
             let leave = SessionCommand::Leave(ready.iter().map(|one| one.leaving.clone()).collect());
             let SessionOutcome::Left(left) = ports.log.change(leave).await? else { continue };
             ready.retain(|one| left.contains(&one.leaving.name));

@@ -46,6 +46,12 @@ fn the_first_seeds_of_each_scenario_keep_all_promises() {
     }
 }
 
+/// Two rounds check the same session, which returns between their departures.
+#[test]
+fn a_session_that_two_rounds_choose_is_not_reported_as_lost() {
+    assert_eq!(run(985_041_868, Scenario::Archive, None, false).broken, None);
+}
+
 #[test]
 fn a_seed_always_gives_the_same_simulation() {
     let first = run(7, Scenario::Replicas, None, false);

@@ -92,23 +92,58 @@ def test_a_request_that_forbids_loads_misses_only_the_checkpoint_that_a_load_has
     assert pair.totals["behind skipped checkpoints"] - before == skipped
 
 
+def _host_cache():
+    transfer = offloading(None)
+    transfer["kv_connector_extra_config"]["secondary_tiers"] = []
+    return transfer
+
+
 def test_a_load_from_vllms_own_host_cache_skips_that_checkpoint_too(folder):
     """If this fails, vLLM lets connectors restore such checkpoints, and `rules.skipped_checkpoint` should go."""
-    host_cache = offloading(None)
-    host_cache["kv_connector_extra_config"]["secondary_tiers"] = []
     document = {"tokens": prompt(1, 350)}
     forbidding = {
         "tokens": prompt(1, 350)[:270],
         "params": {"extra_args": {"kv_transfer_params": {"max_load_tokens": 0}}},
     }
     hits = []
-    for transfer in (None, host_cache):
+    for transfer in (None, _host_cache()):
         with kinds.start("only windows", folder, transfer, prefix_cache_retention_interval=256) as engine:
             engine.call(in_engine.serve, [document])
             engine.call(settle)
             assert engine.call(in_engine.control, "reset_prefix_cache", {})
             hits.append([engine.call(in_engine.serve, [each])[0][0][0].cached for each in (document, forbidding)])
     assert hits == [[0, 256], [320, 0]]
+
+
+_SMALL_CACHE = {"kv_cache_memory_bytes": 1_250_000, "max_num_active_seqs": 1}
+_TWICE = {"n": 2, "temperature": 0.8}
+
+
+@pytest.mark.parametrize(("is_stored", "displaced"), [(True, 0), (False, 576)])
+def test_a_request_misses_the_blocks_that_loads_have_displaced_only_if_they_are_new(pair, is_stored, displaced):
+    beginnings = [{"follows": (0, 0), "text": (seed, 100)} for seed in (1, 2)]
+    documents = [{"follows": (number, 100), "text": (4 + number, 500)} for number in (0, 1)]
+    sampled = {"follows": (0, 0), "text": (3, 600), "params": _TWICE}
+    steps = [("serve", beginnings + [sampled] * is_stored), _FORGET, ("serve", [*documents, sampled])]
+    before = pair.totals["displaced"]
+    pair.run(0, "full", list(_SMALL_CACHE.items()), steps)
+    assert pair.totals["displaced"] - before == displaced
+
+
+def test_loads_from_vllms_own_host_cache_displace_those_blocks_too(folder):
+    """If this fails, vLLM keeps the order of requests that load, and `rules.displaced_blocks` should go."""
+    documents = [{"tokens": prompt(seed, 600)} for seed in (1, 2)]
+    limits = {"extra_args": {"kv_transfer_params": {"max_load_tokens": 0}}}
+    sampled = {"tokens": prompt(3, 600), "params": _TWICE | limits}
+    hits = []
+    for transfer in (None, _host_cache()):
+        with kinds.start("full", folder, transfer, max_model_len=generator.MAX_LENGTH, **_SMALL_CACHE) as engine:
+            engine.call(in_engine.serve, [{"tokens": each["tokens"][:100]} for each in documents])
+            engine.call(settle)
+            assert engine.call(in_engine.control, "reset_prefix_cache", {})
+            served, _ = engine.call(in_engine.serve, [*documents, sampled])
+            hits.append([answer.cached for answers in served for answer in answers])
+    assert hits == [[0, 0, 0, 576], [96, 96, 0, 0]]
 
 
 def test_vllm_alone_repeats_the_values_of_a_preempted_pooling_request(folder):

@@ -12,6 +12,8 @@ from testbed.sequences import Violation
 from . import generator, in_engine, kinds, options, rules
 from .hit_rate import HitRate
 
+_AMPLE_CACHE = 16 << 20
+
 
 class _NoReference(Exception):
     """vLLM alone has failed."""
@@ -34,7 +36,7 @@ class Pair:
         self.totals["sequences"] += 1
         self._history = []
         self._by_tenant = defaultdict(list)
-        self._since_reset = defaultdict(list)
+        self._note_reset()
         self._configuration = None
         for action, *arguments in [("control", "reset_prefix_cache", {}), *steps]:
             try:
@@ -54,7 +56,11 @@ class Pair:
 
     def _start(self, kind, settings):
         self.close()
-        usual = {"max_model_len": generator.MAX_LENGTH, "skip_tokenizer_init": False, "kv_cache_memory_bytes": 16 << 20}
+        usual = {
+            "max_model_len": generator.MAX_LENGTH,
+            "skip_tokenizer_init": False,
+            "kv_cache_memory_bytes": _AMPLE_CACHE,
+        }
         self._kind = kind
         self._seeds = set()
         drawn = dict(settings)
@@ -165,7 +171,11 @@ class Pair:
     def _wipe(self):
         self._call_kept(in_engine.wipe)
         self._alone.call(in_engine.wipe)
-        self._since_reset.clear()
+        self._note_reset()
+
+    def _note_reset(self):
+        self._since_reset = defaultdict(list)
+        self._is_reordered = False
 
     def _with_image_id(self, request):
         """A counted id means the other image after each restart."""
@@ -189,7 +199,7 @@ class Pair:
         kept = self._call_kept(in_engine.control, *call)
         rules.require(kept == alone, "no further failure", call, kept, alone)
         if call[0] == "reset_prefix_cache" and kept is True:
-            self._since_reset.clear()
+            self._note_reset()
 
     def _interrupt(self, drawn, how, steps):
         self._serve([drawn], how, steps)
@@ -214,6 +224,9 @@ class Pair:
         rounding = rules.ROUNDING[self._arguments.get("dtype", "float32")]
         pairs = []
         skipped = 0
+        displaced = 0
+        batch = [answer for answers in kept for answer in answers]
+        self._is_reordered |= len(batch) > 1 and any(answer.loaded for answer in batch)
         for request, answers in zip(requests, kept, strict=True):
             self._record(request, answers, bool(interruption))
             self._history.append((request, answers[0].tokens))
@@ -235,9 +248,12 @@ class Pair:
                 if not self._limits_loads_of_checkpoints(request):
                     earlier = [each for each in earlier if each.branch_alone == theirs.cached]
                 skipped += shifted or rules.skipped_checkpoint(ours, theirs, earlier)
+                if self._is_reordered and self._arguments["kv_cache_memory_bytes"] < _AMPLE_CACHE:
+                    displaced += rules.displaced_blocks(ours, theirs, batch, _may_load(request))
         self.totals["behind skipped checkpoints"] += skipped
+        self.totals["displaced"] += displaced
         is_whole = not interruption and all(ours.tokens == theirs.tokens for ours, theirs in pairs)
-        rules.no_more_work(pairs, is_whole and not any(map(self._drafts_by_chance, requests)), skipped)
+        rules.no_more_work(pairs, is_whole and not any(map(self._drafts_by_chance, requests)), skipped + displaced)
 
     def _interval_of_states(self):
         has_states = "mamba_cache_mode" in self._arguments
@@ -248,8 +264,16 @@ class Pair:
         return "speculative_config" in self._arguments and "prompt_embeds" in request
 
     def _limits_loads_of_checkpoints(self, request):
-        limits = generator.transfer_params(request).keys() & {"kv_load_tiers", "max_load_tokens"}
-        return bool(limits) and kinds.KINDS[self._kind][0] not in ("llama", "vision")
+        return _limits_loads(request) and kinds.KINDS[self._kind][0] not in ("llama", "vision")
+
+
+def _limits_loads(request):
+    return bool(generator.transfer_params(request).keys() & {"kv_load_tiers", "max_load_tokens"})
+
+
+def _may_load(request):
+    """The connector does not share a request whose image has an id that is not unique."""
+    return not _limits_loads(request) and "counted" not in request.get("mm_features", ())
 
 
 def _aborts(interruption):

@@ -78,6 +78,14 @@ def shifted_checkpoint(kept, alone, others, interval):
     return max(0, hit - kept.cached) if interval and hit % interval == 0 and hit not in ends else 0
 
 
+def displaced_blocks(kept, alone, batch, may_load):
+    """The same for blocks that a small cache has evicted because loads have changed the order of requests. That matters
+    only to a request which may not load them, or if another one of its `batch` has computed them after its lookup."""
+    hit = alone.cached
+    is_new = any(each is not kept and each.cached < hit and each.prompt[:hit] == kept.prompt[:hit] for each in batch)
+    return max(0, hit - kept.cached) if is_new or not may_load else 0
+
+
 def no_more_work(pairs, is_whole, skipped=0):
     """`pairs`: the answers to requests that ran together, of which any can compute what they share. `is_whole`: both
     engines were left to generate the same tokens. `skipped`: see `skipped_checkpoint`."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
 import signal
 import subprocess
@@ -187,6 +188,24 @@ def test_a_fork_while_another_thread_runs_the_probe(made):
     finally:
         leave.set()
         thread.join()
+
+
+def test_a_fork_waits_until_the_thread_of_the_probe_has_freed_its_native_memory(made):
+    libc = ctypes.CDLL(None)
+    key = ctypes.c_uint()
+    # The destructor of this value sleeps for as many microseconds as the value says.
+    assert libc.pthread_key_create(ctypes.byref(key), libc.usleep) == 0
+    tasks = set()
+
+    def delay_the_exit(*_):
+        tasks.add(f"/proc/self/task/{threading.get_native_id()}")
+        libc.pthread_setspecific(key, ctypes.c_void_p(1_000_000))
+
+    model = llama()
+    values(model).register_forward_hook(delay_the_exit)
+    assert made(model).namespace is not None
+    assert in_child(lambda: True)
+    assert tasks and not any(map(os.path.exists, tasks))
 
 
 PRELOAD = """

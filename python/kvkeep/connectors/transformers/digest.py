@@ -9,23 +9,20 @@ protection against somebody who constructs weights, and the inputs of requests g
 from __future__ import annotations
 
 import hashlib
-import os
-import threading
-from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from collections.abc import Sequence
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 import torch
 
 from ..identity import Unknown, digest_of
+from .threads import on_new_threads
 
 _ROW_WORDS = 2048
 _FACTORS = np.frombuffer(hashlib.shake_128(b"kvkeep tensors").digest(8 * _ROW_WORDS), "<i8") | 1
 _DEVICE_ROWS = 4096
 """Rows per step on a device. A step needs up to 128 MiB of its memory."""
-_MAX_THREADS = 16
-_Result = TypeVar("_Result")
 
 
 def digests_of(values: Sequence[object]) -> list[str]:
@@ -37,33 +34,6 @@ def digests_of(values: Sequence[object]) -> list[str]:
         return on_new_threads(_digest, values)
     except (RuntimeError, TypeError) as e:
         raise Unknown(f"a tensor cannot be read: {e}") from e
-
-
-def on_new_threads(work: Callable[[Any], _Result], values: Sequence[object]) -> list[_Result]:
-    """Returns the result for each value. The caller's thread stays free of OpenMP, which would hang a forked child.
-
-    An executor would refuse the work once the main thread has returned.
-    """
-    waiting = enumerate(values)
-    results: dict[int, _Result] = {}
-    errors: list[BaseException] = []
-
-    def run() -> None:
-        try:
-            for n, value in waiting:
-                results[n] = work(value)
-        except BaseException as e:  # noqa: BLE001  (the caller raises it)
-            errors.append(e)
-
-    count = min(_MAX_THREADS, len(os.sched_getaffinity(0)), len(values))
-    threads = [threading.Thread(target=run, name="kvkeep-model", daemon=True) for _ in range(count)]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
-    if errors:
-        raise errors[0]
-    return [results[n] for n in range(len(values))]
 
 
 def bytes_of(tensor: torch.Tensor) -> torch.Tensor:

@@ -18,7 +18,7 @@ import kvkeep
 from kvkeep import _native
 
 from ..comparison import PROBE_TOKENS, Comparison, Sketch, probe_ids
-from .digest import on_new_threads
+from .threads import on_new_threads
 
 log = logging.getLogger("kvkeep.transformers")
 

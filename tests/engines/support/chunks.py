@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import select
 import time
@@ -88,7 +89,9 @@ def ended(fd: int, query, seconds: float = 60.0):
     while (result := query()) in (None, {}):
         assert time.monotonic() < until, "a task did not end"
         if poll.poll(1000):
-            os.eventfd_read(fd)
+            # A controller of LMCache that uses the same adapter can read it first.
+            with contextlib.suppress(BlockingIOError):
+                os.eventfd_read(fd)
     return result
 
 

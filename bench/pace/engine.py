@@ -55,6 +55,9 @@ class Engine:
         from vllm import SamplingParams
         from vllm.v1.request import Request
 
+        # vLLM's front end would refuse it, and its scheduler would keep it for ever.
+        if len(prompt) >= (limit := self.core.scheduler.max_model_len):
+            raise ValueError(f"a prompt of {len(prompt)} tokens is too long for an engine with a length of {limit}")
         name = f"request-{next(_NUMBERS)}"
         params = SamplingParams(max_tokens=tokens, ignore_eos=True, detokenize=False)
         known = {"block_hashes": list(hashes)} if hashes else {}

@@ -113,6 +113,14 @@ def surplus_bytes(rig, engine):
 
 
 @forked
+def test_the_rig_refuses_a_prompt_that_is_too_long_for_the_engine():
+    engine = start().engine_with(None, 8192)
+    with pytest.raises(ValueError, match="8192 tokens is too long"):
+        engine.add(new_text(8192))
+    check_end(engine, engine.answer(new_text(8191)))
+
+
+@forked
 def test_a_prompt_that_fills_most_of_the_cache_is_answered_after_its_load_has_failed():
     rig = start(piece_blocks=8)
     prompt = new_text(8001)

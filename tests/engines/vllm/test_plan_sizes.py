@@ -1,10 +1,12 @@
 """The planner's bytes against those that the connector stores, with the layers that vLLM declares for a config.json."""
 
 import json
+import math
 import multiprocessing
 import pickle
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import replace
+from functools import partial
 from random import Random
 
 import declared_layers
@@ -24,6 +26,8 @@ from testbed import seeds
 TOLERANCE = 0.05
 OLDER_DEFAULT_BLOCK = 16
 DEFAULT_BLOCK = 64
+SHORTEST_DOCUMENT = 1500
+MIN_ENGINE_TOKENS = 8192
 WITH_FP8 = ("llama", "qwen3_moe", "gpt_oss", "deepseek_v3", "glm_moe_dsa", "qwen3_5_text", "nemotron_h")
 
 
@@ -49,13 +53,16 @@ def extended(prompt, random, tokens):
     return longer if len(longer) % DEFAULT_BLOCK else longer[:-1]
 
 
-def workload(random):
-    """Returns prompts with the lengths of their answers: a chat, and three questions on one document."""
-    document = text(random, random.randint(1500, 3000))
+def workload(random, block_tokens):
+    """Returns prompts with the lengths of their answers: a chat, and three questions on one document.
+
+    With recurrent states a block can have thousands of tokens, and the texts grow so that something is stored."""
+    scale = math.ceil(block_tokens / SHORTEST_DOCUMENT)
+    document = text(random, scale * random.randint(SHORTEST_DOCUMENT, 3000))
     chat = []
     requests = []
     for answer in (random.randint(1, 80), random.randint(1, 300), 1):
-        chat = extended(chat, random, random.randint(200, 1800))
+        chat = extended(chat, random, scale * random.randint(200, 1800))
         requests += [(chat, answer), (extended(document, random, random.randint(100, 900)), 1)]
         chat = chat + [ANSWER] * answer
     return requests
@@ -80,15 +87,18 @@ def stored_bytes(declared, ranks, requests):
     layers = pickle.loads(declared.layers)
     # Blocks of a few tokens belong to short windows, which live for two steps.
     token_bytes = sum(layer.spec.page_size_bytes // max(layer.spec.block_size, 32) for layer in layers.values())
+    # The rig rounds the engine's length down to whole blocks.
+    longest = max(len(prompt) + answer for prompt, answer in requests)
+    engine_tokens = max(MIN_ENGINE_TOKENS, longest) + declared.block_tokens
     core._config = configure
     workers.Worker.get_kv_cache_layer_configs = lambda _: layers
     workers.Worker.get_supported_kv_cache_layouts = lambda _: ["BLHNC"]
     workers.Worker.set_mamba_block_size = lambda *_: None
-    workers.Worker.determine_available_memory = lambda _: 3 * 8192 * token_bytes
+    workers.Worker.determine_available_memory = lambda _: 3 * engine_tokens * token_bytes
     model = replace(LLAMA_8B, ranks=ranks, block_tokens=declared.block_tokens)
     rig = Rig(model, measures=True, tick=0.01, piece_blocks=128)
     rig.start_server(192 << 20)
-    engine = rig.engine_with(connector(rig.server.endpoint, always_load=True), 8192)
+    engine = rig.engine_with(connector(rig.server.endpoint, always_load=True), engine_tokens)
     rig.machine.set_speed(None)
     wait_for_saves(engine, engine.core.scheduler.block_size)
     before = in_server()
@@ -100,12 +110,13 @@ def stored_bytes(declared, ranks, requests):
     return in_server() - before
 
 
-def compare(family, model, ranks, bits, requests, h100, cases, tmp_path):
-    """Returns the planned bytes and parameters as multiples of the true ones."""
+def compare(family, model, ranks, bits, requests_for, h100, cases, tmp_path):
+    """Returns the planned bytes and parameters as multiples of the true ones. `requests_for` takes a block's tokens."""
     (name, fields) = model
     fields = fields | {"architectures": [name if "For" in name else f"{name}ForCausalLM"], "dtype": "bfloat16"}
     h100(declared_layers.write_config, tmp_path, family, fields)
     declared = h100(declared_layers.declare, tmp_path, ranks, "fp8" if bits == 8 else "auto")
+    requests = requests_for(declared.block_tokens)
     stored = cases.start(stored_bytes, declared, ranks, requests)
     parameters = (declared if ranks == 1 else h100(declared_layers.declare, tmp_path, 1, "auto")).parameters
 
@@ -129,11 +140,23 @@ def compare(family, model, ranks, bits, requests, h100, cases, tmp_path):
 def test_the_plan_has_the_bytes_that_the_connector_stores(family, seed, h100, cases, tmp_path):
     random = Random(f"{family} {seed}")
     model = families(random)[family]
-    requests = workload(random)
     ranks = random.choice((1, 2, 4))
     bits = random.choice((8, 16)) if family in WITH_FP8 else 16
-    ratios = compare(family, model, ranks, bits, requests, h100, cases, tmp_path)
+    ratios = compare(family, model, ranks, bits, partial(workload, random), h100, cases, tmp_path)
     assert ratios == pytest.approx((1, 1), abs=TOLERANCE), json.dumps(model)
+
+
+def test_the_plan_has_the_bytes_of_blocks_with_thousands_of_tokens(h100, cases, tmp_path):
+    random = Random(0)
+    name, fields = families(random)["nemotron_h"]
+    model = (name, fields | {"mamba_num_heads": 32, "num_key_value_heads": 1, "head_dim": 128})
+
+    def requests_for(block_tokens):
+        assert block_tokens > MIN_ENGINE_TOKENS / 2
+        return workload(random, block_tokens)
+
+    ratio, _ = compare("nemotron_h", model, 1, 8, requests_for, h100, cases, tmp_path)
+    assert ratio == pytest.approx(1, abs=TOLERANCE)
 
 
 @pytest.mark.parametrize("beyond", [0, 1, 2])
@@ -144,5 +167,5 @@ def test_the_plan_has_the_checkpoints_of_an_answer_that_ends_near_a_block(family
     prompt = text(random, 1000)
     answer = 1024 + beyond - len(prompt)
     requests = [(prompt, answer), (prompt + [ANSWER] * answer + text(random, 2000), 1)]
-    ratio, _ = compare(family, model, 1, 16, requests, h100, cases, tmp_path)
+    ratio, _ = compare(family, model, 1, 16, lambda _: requests, h100, cases, tmp_path)
     assert ratio == pytest.approx(1, abs=0.001)

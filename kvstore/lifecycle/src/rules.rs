@@ -119,10 +119,13 @@ pub(crate) fn freshness(session: &Session, folder: &SessionFolder, may_be_contin
                        or continue without them with `kvkeep archive accept-loss`";
         return Err(Error::new(ErrorKind::Corrupt, message).with("folder", folder.scope()));
     }
-    // A backup that is younger than the last heartbeat looks like a restart, so an unread upload after this state counts in any case.
+    // A backup that is younger than the last heartbeat looks like a restart, so an unread upload after this state counts.
+    // The exception is an archived session whose own upload is unread too, as in a cold storage class: names cannot tell them apart.
     let is_whole = |state: &ArchivedSession| state.is_state_of(session) && !state.omits_blocks;
-    if let Some((last, _)) = objects.states(own).find(|(_, state)| is_whole(state) || !session.residence.is_archived) {
-        objects.check_accessible(folder.scope(), Some(session.uid), last.name.written_ms.max(session.changed_ms))?;
+    let last_read = objects.states(own).find(|(_, state)| is_whole(state) || !session.residence.is_archived);
+    if last_read.is_some() || !session.residence.is_archived {
+        let read_ms = last_read.map_or(0, |(last, _)| last.name.written_ms);
+        objects.check_accessible(folder.scope(), Some(session.uid), read_ms.max(session.changed_ms))?;
     }
     let was_uploaded = session.residence.is_archived
         || session.residence.blocks_left

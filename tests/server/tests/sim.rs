@@ -137,6 +137,11 @@ fn a_backup_with_a_wrong_clock_brings_back_no_namespace_that_another_cluster_has
 }
 
 #[test]
+fn a_young_backup_serves_no_old_state_while_the_first_upload_of_its_session_is_refused() {
+    assert_eq!(run(342_928_000, Scenario::Disasters, None, false).broken, None);
+}
+
+#[test]
 fn the_simulation_notices_each_missing_precaution() {
     use Bug::*;
     let bugs = [OneObservation, OneClock, SharedArchive, ImpatientCalls, ShorteningReads, ForgetfulPrune, BlindFsck];

@@ -227,6 +227,8 @@ def test_vllms_router_finds_the_host_of_each_prefix_after_all_engines_restarted(
     flags = ["--host", "127.0.0.1", "--port", port, "--policy", "kv_aware", "--kv-event-model", model]
     flags += ["--prometheus-host", "127.0.0.1", "--prometheus-port", free_port(), "--kv-event-block-size", BLOCK]
     flags += [f"--kv-event-source=http://127.0.0.1:{http}=tcp://127.0.0.1:{events}" for _, http, events in hosts]
+    # After a slow restart of the engines, it would otherwise refuse requests until two further checks have passed.
+    flags += ["--health-check-interval-secs", 3600]
     flags += ["--worker-urls", *(f"http://127.0.0.1:{http}" for _, http, _ in hosts)]
     try:
         with Services(folder) as front:

@@ -146,8 +146,9 @@ def test_the_plan_has_the_bytes_that_the_connector_stores(family, seed, h100, ca
     assert ratios == pytest.approx((1, 1), abs=TOLERANCE), json.dumps(model)
 
 
-def test_the_plan_has_the_bytes_of_blocks_with_thousands_of_tokens(h100, cases, tmp_path):
-    random = Random(0)
+@pytest.mark.parametrize("seed", seeds(1))
+def test_the_plan_has_the_bytes_of_blocks_with_thousands_of_tokens(seed, h100, cases, tmp_path):
+    random = Random(seed)
     name, fields = families(random)["nemotron_h"]
     model = (name, fields | {"mamba_num_heads": 32, "num_key_value_heads": 1, "head_dim": 128})
 

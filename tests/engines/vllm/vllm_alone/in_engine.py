@@ -68,22 +68,21 @@ def wait_for_the_server():
     """Makes each call end in the step that began it, so that a seed repeats. test_pace.py has the races."""
     import kvkeep
     from kvkeep.connectors.vllm import lookups, scheduler
-    from kvkeep.connectors.vllm.adapters import Adapters
     from kvkeep.connectors.vllm.lookups import Lookups
-    from kvkeep.connectors.vllm.media import Media
+    from kvkeep.connectors.vllm.sharing import Sharing
     from kvkeep.connectors.vllm.worker import LOADS, SAVES, WorkerSide
 
+    admit = Sharing.admit
     ask = Lookups.ask
     results = WorkerSide.results
     client = kvkeep.Client
 
-    def waiting_for(is_reading):
-        def wait_for_digest(*arguments):
-            while is_reading(*arguments):
-                time.sleep(0.001)
-            return False
-
-        return wait_for_digest
+    def admit_and_wait(sharing, request):
+        """A digest that arrived between two requests would let the second one be looked up, and computed, first."""
+        share = admit(sharing, request)
+        while share.media.is_pending or (share.adapter and sharing._adapters.is_worth_waiting(share.adapter)):
+            time.sleep(0.001)
+        return share
 
     def ask_and_wait(lookups, request_id, *arguments):
         is_asked = ask(lookups, request_id, *arguments)
@@ -98,10 +97,9 @@ def wait_for_the_server():
             worker._collect_puts(worker._wait(SAVES, True))
         return results(worker, *arguments)
 
+    Sharing.admit = admit_and_wait
     Lookups.ask = ask_and_wait
     WorkerSide.results = wait_for_results
-    Adapters.is_worth_waiting = waiting_for(Adapters.is_worth_waiting)
-    Media.is_pending = property(waiting_for(Media.is_pending.fget))
     # Clocks would decide in which step a lookup begins, and for how many steps a request waits for an idle session.
     scheduler._ASKING_SECONDS = math.inf
     lookups.REFRESH = math.inf

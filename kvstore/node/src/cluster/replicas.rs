@@ -16,8 +16,8 @@ use super::Cluster;
 
 /// Longest time in which a replica must store the blocks of an append. After it, the node goes on, but the append does not wait.
 const REPLICATE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum number of parts that a replica must store within that time.
-const MAX_REPLICATED_PARTS: usize = 4096;
+/// Maximum number of parts that a replica must store within that time. With parts of 2 MiB, a link of 1 Gbit/s suffices.
+const MAX_REPLICATED_PARTS: usize = 1024;
 /// Size of a part in a message: its digest, group and rank.
 const PART_BYTES: usize = 20;
 

@@ -67,7 +67,7 @@ async fn a_session_continues_on_every_node() {
 /// A replica gets the parts of such an edit in several requests.
 #[tokio::test]
 async fn a_long_edit_survives_its_node_and_the_next_one_needs_no_word_from_it() {
-    const BLOCKS: usize = 4200;
+    const BLOCKS: usize = 1100;
     let mut cluster = Cluster::start(3, Options::default());
     cluster.wait_for_voters(&[1, 2, 3]).await;
     let layout = layouts::plain(64);

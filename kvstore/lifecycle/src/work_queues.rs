@@ -58,7 +58,7 @@ impl Lane {
 /// Numbers of sessions.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct PlanCounts {
-    /// Sessions whose state is not archived.
+    /// Sessions whose state is not archived, or not yet recorded as archived in the log.
     pub pending: u64,
     /// Sessions whose copy has a later state.
     pub behind: u64,
@@ -118,6 +118,7 @@ impl WorkPlanner {
         let mut due = Vec::new();
         let is_urgent = self.departures.is_urgent.load(Ordering::Relaxed);
         let young_ms = self.folder_gc.young_ms();
+        let can_report = ports.has_idle_commands();
         for (name, session) in ports.sessions() {
             let Ok(place) = ports.place(&name) else { continue };
             let (step, copy) = self.uploads.next_step(&place, &session);
@@ -127,7 +128,9 @@ impl WorkPlanner {
                 && ports.stored(&name) == Some(Arc::clone(&session));
             // A node need not have seen the uploads of the others.
             let is_pending = match step {
-                SessionStep::Report | SessionStep::Rest => false,
+                SessionStep::Rest => false,
+                // After a restart, only the report tells this state from a later one whose upload cannot be read.
+                SessionStep::Report => can_report,
                 SessionStep::Compare => is_own || is_behind || !session.residence.is_archived,
                 _ => !session.residence.is_archived || (is_own && archive.knows(place.folder)),
             };

@@ -96,7 +96,10 @@ async fn token_ids_do_not_wait_for_blocks() {
     let have_arrived =
         async || admin.archived_sessions(&call).await.unwrap().iter().map(|copy| copy.tokens).sum::<u64>() == 13_000;
     eventually("all token ids are archived", have_arrived).await;
-    assert_eq!(ctl(&node, "archive status").1["pending_sessions"], 3);
+    eventually("only sessions with blocks are pending", async || {
+        ctl(&node, "archive status").1["pending_sessions"] == 3
+    })
+    .await;
     node.kill();
     node.options_mut().sections = vault.options().sections;
     node.restart();
